@@ -96,6 +96,7 @@ stories! {
     a_promoted_copy_submits_its_own_orphans
     a_rebuilt_copy_keeps_its_orphans
     a_repeated_request_gets_the_first_answer
+    a_repeated_write_waits_until_its_copies_have_the_epoch
     a_restarted_primary_never_numbers_on
     a_secondary_takes_records_only_in_order
     a_session_read_waits_for_its_token

@@ -21,6 +21,9 @@
 //!    those that were sealed it is the most advanced (I14); all others are in the open cut.
 //! 4. While a cut is open, nobody trims what comes after it, and nothing is lost on the way back (`shard/local/orphans.rs`,
 //!    `shard/primary/reconcile.rs`).
+//!
+//! A secondary that counts for an answer of the level `copies` has the record and the start of the answering epoch. So in the next failover
+//! only a copy of the same log can be more advanced, and that has the record too.
 
 use super::{Branches, Checked, CopyShadow, Row, Violation};
 use crate::dedup::DedupEntry;

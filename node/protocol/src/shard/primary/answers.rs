@@ -5,6 +5,9 @@
 //!
 //! Only secondaries count. Who asks for as many as there are wants the record to outlive every failover, and waits for those too
 //! that are about to be secondaries. So does who asks that a request never runs.
+//!
+//! A repeated request may have a record of an earlier epoch. A secondary counts for it only with this epoch's start: without that, a
+//! failover prefers a copy that has an epoch in between, and lacks the record.
 
 use super::tracker::Tracker;
 use crate::fence::is_fence;
@@ -195,7 +198,8 @@ impl PendingAnswer {
             Wanted::Nobodys => true,
             Wanted::Secondaries(copies) => {
                 let secondaries = local.row().secondaries.len() as u32;
-                tracker.secondaries_at(local, pair) >= copies
+                let start = local.epoch_starts().last().copied().unwrap_or_default();
+                tracker.secondaries_at(local, pair.max(start)) >= copies
                     && (copies < secondaries || tracker.is_at_all_candidates(local, pair))
             }
             // What is committed every candidate has.
