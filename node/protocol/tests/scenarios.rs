@@ -133,6 +133,8 @@ stories! {
     a_secondary_leads_though_it_takes_a_full_copy
     an_old_record_that_nobody_needs_is_passed_over
     an_only_copy_serves_all_that_can_be_read
+    an_only_copy_gives_a_full_copy_where_its_log_cannot_be_read
+    an_orphan_waits_where_an_only_copy_cannot_read_its_object
     a_store_that_was_given_up_gives_back_all
     a_new_copy_judges_what_was_cut_off
     a_new_copy_gives_what_an_old_one_lacks

@@ -148,7 +148,8 @@ impl Deltas {
         subscribe: &Subscribe,
     ) -> Result<Offer, StoreError> {
         let far = is_far_behind(local, subscribe.position, subscribe.copy);
-        if subscribe.copying.is_some() || !far {
+        // A damaged primary may not be able to read what a delta needs.
+        if subscribe.copying.is_some() || !far || local.is_damaged() {
             return Ok(Offer::Records);
         }
         // No log is cut off past an open cut, neither here nor there; and who has orphans gives them first.

@@ -2,6 +2,7 @@
 
 use super::cached_record::CachedRecord;
 use super::deletions::{Deletions, Reached};
+use super::joining::may_join_anew;
 use super::trim_points::TrimPoints;
 use crate::evaluate::Written;
 use crate::policy::ReplicationFormat;
@@ -13,7 +14,7 @@ use crate::shard::message::{BranchMode, Subscribe};
 use crate::store::StoreError;
 use std::collections::VecDeque;
 use understudy_proto::limits::{RECORDS_MESSAGE_BYTES_MAX, RECORDS_MESSAGE_MAX};
-use understudy_proto::{Epoch, LogPosition};
+use understudy_proto::{CopyId, Epoch, LogPosition};
 
 /// Bytes of durable records that are kept in memory for copies that are a little behind.
 const TAIL_BYTES_MAX: u64 = 2 * 1024 * 1024;
@@ -30,6 +31,8 @@ pub struct Log {
     format: ReplicationFormat,
     trim_points: TrimPoints,
     deletions: Deletions,
+    /// A copy whose log ends here, or before, needs a record that cannot be read.
+    unreadable_after: Option<LogPosition>,
 }
 
 impl Log {
@@ -47,6 +50,7 @@ impl Log {
                 true => Deletions::after(end),
                 false => Deletions::default(),
             },
+            unreadable_after: None,
         }
     }
 
@@ -273,9 +277,26 @@ impl Log {
         }
     }
 
+    /// What a copy needs to go on from that record cannot be read. One that can take over does so when this primary breaks. For
+    /// another one a damaged primary goes on, and gives it a full copy.
+    pub fn cannot_feed(
+        &mut self,
+        local: &LocalCopy,
+        copy: CopyId,
+        after: LogPosition,
+        error: StoreError,
+    ) -> Result<(), StoreError> {
+        if may_take_over(local, copy) {
+            return Err(error);
+        }
+        local.endures(error)?;
+        self.unreadable_after = self.unreadable_after.max(Some(after));
+        Ok(())
+    }
+
     /// Where a copy's log parts from this one, and what the copy must do.
     pub fn branch_of(
-        &self,
+        &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
         subscribe: &Subscribe,
@@ -288,9 +309,23 @@ impl Log {
         if cut != their_end {
             return Ok((cut, BranchMode::Undo));
         }
-        match self.checksum_at(local, context, cut)? == Some(subscribe.checksum) {
+        let checksum = match self.checksum_at(local, context, cut) {
+            Ok(checksum) => checksum,
+            Err(error) => {
+                self.cannot_feed(local, subscribe.copy, cut, error)?;
+                None
+            }
+        };
+        let is_fed = self.unreadable_after < Some(cut) || may_take_over(local, subscribe.copy);
+        match is_fed && checksum == Some(subscribe.checksum) {
             true => Ok((cut, BranchMode::Records)),
             false => Ok((cut, BranchMode::Rebuild)),
         }
     }
+}
+
+/// Whether a failover may choose the copy, as far as the row here tells.
+fn may_take_over(local: &LocalCopy, copy: CopyId) -> bool {
+    let is_spare = local.is_in_sync() && may_join_anew(local, copy);
+    local.row().secondaries.contains(&copy) && !is_spare
 }

@@ -150,7 +150,8 @@ impl Reconciler {
             return Ok(false);
         }
         let mut reconciled = Vec::new();
-        for orphan in &self.own.next(local.shard(), context)? {
+        let orphans = self.own.next(local.shard(), context);
+        for orphan in &orphans.or_else(|error| local.endures(error).map(|()| Vec::new()))? {
             let one = self.reconcile_one(local, context, log, orphan, waits, out)?;
             let Some(one) = one else { break };
             reconciled.push(one);
@@ -161,8 +162,23 @@ impl Reconciler {
         Ok(!reconciled.is_empty())
     }
 
-    /// Decides on one orphan and logs what comes of it. `None`: it has to wait.
+    /// Decides on one orphan and logs what comes of it. `None`: it has to wait. At a damaged primary that cannot read what the orphan
+    /// needs, it waits for a sound one.
     fn reconcile_one(
+        &mut self,
+        local: &mut LocalCopy,
+        context: &Context<'_>,
+        log: &mut Log,
+        orphan: &Orphan,
+        waits: &dyn Fn(&Record) -> bool,
+        out: &mut Vec<Effect>,
+    ) -> Result<Option<Reconciliation>, StoreError> {
+        self.decide_and_log(local, context, log, orphan, waits, out)
+            .or_else(|error| local.endures(error).map(|()| None))
+    }
+
+    /// All is read before anything is logged.
+    fn decide_and_log(
         &mut self,
         local: &mut LocalCopy,
         context: &Context<'_>,

@@ -249,7 +249,15 @@ impl Streams {
             while !subscriber.copying && subscriber.sent < upto && subscriber.has_credit() {
                 let records = match log.tail_after(subscriber.sent, upto) {
                     Some(records) => records,
-                    None => read_after(local, context, subscriber.sent)?,
+                    None => match read_after(local, context, subscriber.sent) {
+                        Ok(records) => records,
+                        Err(error) => {
+                            // It subscribes again when a pulse shows what it lacks.
+                            log.cannot_feed(local, *copy, subscriber.sent, error)?;
+                            subscriber.credit = 0;
+                            break;
+                        }
+                    },
                 };
                 if records.is_empty() {
                     break;
