@@ -7,7 +7,8 @@
 //! A record and what it makes of the objects reach the disk in one batch, in the order of the log. An undo takes both back in one batch,
 //! and staged contents take the place of the old ones with their log position. The copy makes the same objects as the primary, because the
 //! record has the new values; where only operations are sent, it forms the record itself, and takes it only if the running checksum is the
-//! primary's.
+//! primary's. A chunk of a full copy or a delta is taken only if it was read after the staged log begins, so the records bring all that it
+//! lacks.
 
 use super::shadow::Touched;
 use super::{Branches, Checked, CopyShadow, Violation};

@@ -71,7 +71,9 @@ impl LocalCopy {
                 changes.push(self.begin_delta(&chunk));
             }
             Some(staging) => {
-                let mine = staging.delta_since == Some(chunk.since);
+                // A late chunk of a delta that was given up may end before the records begin.
+                let mine =
+                    staging.delta_since == Some(chunk.since) && chunk.upto >= staging.contents.base;
                 if !mine || staging.progress != chunk.continues {
                     return None;
                 }

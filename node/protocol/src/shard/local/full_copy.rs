@@ -50,6 +50,10 @@ impl LocalCopy {
         if staging.progress != chunk.continues || staging.delta_since.is_some() {
             return None;
         }
+        // It is late, and of a full copy that was given up: no record would bring what it lacks.
+        if chunk.from < staging.contents.base {
+            return None;
+        }
         if chunk.continues == (CopyProgress::Objects { after: None }) {
             staging.contents.base = chunk.from;
             staging.contents.base_checksum = chunk.checksum;

@@ -7,6 +7,9 @@
 //! that the write had found. And if that candidate is the next primary, or the one after it, the copy has to undo what that one lacks. Nobody
 //! can tell which of them fails before it has the rest.
 //!
+//! The copy takes no chunk that was read before its records begin: a late one, of a full copy that it gave up. So each chunk has all that
+//! was written before these records, whichever subscription it answers.
+//!
 //! A snapshot of the store, held for the whole copy, would keep old data on the disk and be gone after a restart. The price of
 //! doing without: the primary keeps its log from the first chunk on while the copy makes progress, and a copy whose primary
 //! changes begins again, because what it staged may hold what the failover cut off.
