@@ -164,6 +164,7 @@ stories! {
     a_delta_is_interrupted_and_resumed
     a_delta_leaves_a_candidate
     a_delta_waits_for_the_slowest
+    a_copy_can_undo_the_records_that_came_with_a_delta
     a_delta_over_a_damaged_copy_becomes_a_full_copy
     a_joining_copy_completes_while_others_write
     a_full_disk_keeps_no_copy_from_being_complete

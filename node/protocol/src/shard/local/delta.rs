@@ -2,7 +2,8 @@
 //! puts all of it over the live generation.
 //!
 //! A staged delta holds only what it speaks of; everything else is as in the live generation, which stays as it is until the
-//! switch. The log then begins at the new position: what lies before it cannot be undone here, as after a full copy.
+//! switch. The log then begins with the records that came after the delta: what lies before them cannot be undone here, as after a full
+//! copy.
 
 use super::copy::LocalCopy;
 use super::generation::GenerationState;
@@ -137,8 +138,8 @@ impl LocalCopy {
         }
     }
 
-    /// One write puts what is staged over the live generation, whose log begins anew where the staged one ends; in_sync at the
-    /// commit point.
+    /// One write puts what is staged over the live generation. Its log begins anew with the staged records, which a candidate may
+    /// lack; in_sync at the commit point.
     pub fn switch_delta(
         &mut self,
         context: &Context<'_>,
@@ -148,7 +149,7 @@ impl LocalCopy {
         let mut state = self.staged.take().expect("a delta is staged");
         let (shard, staged) = (self.shard, state.generation);
         let (generation, old_end) = (self.live.generation, self.live.position.version);
-        let base = state.applied.unwrap_or(state.position);
+        let base = state.applied.unwrap_or(staging.contents.base);
         let base_checksum = if base == state.position {
             state.checksum
         } else if base == staging.contents.base {
