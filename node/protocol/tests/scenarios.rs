@@ -130,8 +130,10 @@ stories! {
     what_a_trimmed_log_deleted_cannot_be_told
     what_a_log_no_longer_has_becomes_a_conflict
     an_old_copy_leads_when_there_is_no_other
+    an_old_copy_on_a_full_disk_says_that_it_has_given_all
     an_old_copy_leads_though_it_takes_a_new_one
     a_secondary_leads_though_it_takes_a_full_copy
+    a_full_copy_without_a_chunk_ends_with_its_epoch
     an_old_record_that_nobody_needs_is_passed_over
     an_only_copy_serves_all_that_can_be_read
     an_only_copy_gives_a_full_copy_where_its_log_cannot_be_read

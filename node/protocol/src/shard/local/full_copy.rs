@@ -112,17 +112,16 @@ impl LocalCopy {
         self.persist(changes, out);
     }
 
-    /// Gives it up where it cannot be gone on with in that epoch: when the copy or it is damaged, or when it may hold what a
-    /// failover cut off since.
+    /// Gives it up where it cannot be gone on with in that epoch: when the copy or it is damaged, or unless a chunk shows that it is of
+    /// that epoch. Else it may hold what a failover cut off since, and so may the contents that it is to replace.
     pub fn drop_stale_staging(
         &mut self,
         context: &Context<'_>,
         epoch: Epoch,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        let other_epoch = |at: LogPosition| at != LogPosition::ZERO && at.epoch != epoch;
         let staging = self.meta.staging.as_ref();
-        let stale = staging.is_some_and(|staging| other_epoch(staging.consistent_at));
+        let stale = staging.is_some_and(|staging| staging.consistent_at.epoch != epoch);
         // Of a damaged copy it may be what was staged that is damaged.
         if self.is_damaged() || stale {
             self.drop_staging(out);

@@ -10,11 +10,11 @@
 //! 1. When another copy is promoted that lacks it, the same change of the row lists the old primary's store in an open cut. From then on
 //!    the record is on a listed store.
 //! 2. There it leaves the log only by an undo, and the same batch puts it into the orphan log. A full copy takes the place of the contents
-//!    only when nothing past the cut is left to undo.
+//!    only when nothing past the cut is left to undo. The next primary may have another cut, so a full copy ends with its epoch.
 //! 3. It leaves the orphan log when the record with its outcome is in the logs of the copy, of the primary and of every secondary. If the
 //!    next primary lacks that record, it is the acknowledged one that a failover cut off, and 1 begins anew.
 //! 4. The cut closes for a store that followed the new primary's log and has no orphans. Both are told in one report, so a store that has
-//!    yet to undo something does not count.
+//!    yet to undo something does not count. One that has begun a full copy does: it has nothing more to give, and may lack the room.
 //!
 //! What a copy no longer has as records, because its log begins after the cut or a record cannot be read, it gives back as conflicts: its
 //! dedup entries tell which requests took effect, and its objects what they left (`local/salvage.rs`). Of records of which neither tells

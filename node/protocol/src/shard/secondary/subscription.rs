@@ -137,6 +137,10 @@ impl Subscription {
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) {
+        if local.is_staging() {
+            // What is staged is of this epoch, and began when nothing past the cut was left. There may never be room for the rest.
+            local.follows(self.epoch);
+        }
         let resume_point = local.resume_point();
         self.stream = local.next_stream();
         self.progress = context.now;
