@@ -6,6 +6,7 @@
 //! that did not answer acts any more, which a person says.
 
 mod held;
+mod left_out;
 mod report;
 mod rows;
 mod version;
@@ -79,6 +80,15 @@ impl<'a> Inventories<'a> {
         }
     }
 
+    /// The last one that a node has heard of.
+    fn newest_recovery(&self) -> u64 {
+        let tables = self
+            .stores
+            .values()
+            .filter_map(|found| found.tables.as_ref());
+        tables.map(|known| known.recovery).max().unwrap_or_default()
+    }
+
     fn has_store(&self, copy: CopyId) -> bool {
         let found = self.stores.get(&copy.node);
         found.is_some_and(|found| found.store == copy.store)
@@ -117,9 +127,12 @@ pub fn recover(
         ..RecoveryReport::default()
     };
     let mut found = Inventories::new(inventories, tables.naming.revision);
-    let level = tables.feature_level();
+    let folder = tables.clone();
     report.newer = tables.take_over_newest(&found);
-    tables.keep_feature_level(level, inventories)?;
+    if found.newest_recovery() > folder.version().recovery {
+        tables.keep_what_was_left_out(&folder, &mut found);
+    }
+    tables.keep_feature_level(folder.feature_level(), inventories)?;
     found.strict = tables.is_strict();
     found.recovery = tables.next_recovery(inventories, now_ms);
     tables.take_in_nodes(&mut found, &mut report);
@@ -283,8 +296,11 @@ impl Tables {
         let known = naming.last_shard.max(named.unwrap_or_default());
         let mut last = known;
         for (shard, copies) in found.copies() {
+            let mut unknown = naming.unknown.iter();
+            let was_left_out = unknown.any(|(first, last)| (*first..=*last).contains(&shard))
+                && copies.iter().any(|(_, held)| held.present);
             let copies: Vec<CopyFound> = copies.iter().map(rows::shown).collect();
-            if shard > known {
+            if shard > known || was_left_out {
                 last = last.max(shard);
                 report.unknown.push(UnknownShard { shard, copies });
             }

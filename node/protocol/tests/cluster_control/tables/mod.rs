@@ -17,6 +17,7 @@ mod late;
 mod lost_stores;
 mod namespaces;
 mod random;
+mod recovered_again;
 mod recovery;
 mod restore;
 mod witness;

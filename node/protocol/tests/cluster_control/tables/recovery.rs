@@ -6,11 +6,11 @@ use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::tables::recovery::*;
 use understudy_protocol::tables::*;
 
-const MANAGERS: &str = "understudy/managers/";
-const NOW: u64 = 1_795_365_000_000;
+pub(super) const MANAGERS: &str = "understudy/managers/";
+pub(super) const NOW: u64 = 1_795_365_000_000;
 
 /// A cluster with one shard on three nodes, the first of them primary.
-fn placed(mode: ReplicationMode) -> (TablesHarness, ShardId, Vec<ProcessId>) {
+pub(super) fn placed(mode: ReplicationMode) -> (TablesHarness, ShardId, Vec<ProcessId>) {
     let mut harness = TablesHarness::default();
     harness
         .run(Command::Found {
@@ -24,7 +24,7 @@ fn placed(mode: ReplicationMode) -> (TablesHarness, ShardId, Vec<ProcessId>) {
     (harness, shard, nodes)
 }
 
-fn create(harness: &mut TablesHarness, name: &str, mode: ReplicationMode) -> ShardId {
+pub(super) fn create(harness: &mut TablesHarness, name: &str, mode: ReplicationMode) -> ShardId {
     let settings = NamespaceSettings {
         mode,
         ..NamespaceSettings::default()
@@ -40,7 +40,7 @@ fn create(harness: &mut TablesHarness, name: &str, mode: ReplicationMode) -> Sha
     }
 }
 
-fn place(harness: &mut TablesHarness, shard: ShardId, nodes: &[ProcessId]) {
+pub(super) fn place(harness: &mut TablesHarness, shard: ShardId, nodes: &[ProcessId]) {
     let op = RowOp::Place {
         primary: nodes[0],
         secondaries: nodes[1..].iter().map(|node| node.copy()).collect(),
@@ -49,7 +49,7 @@ fn place(harness: &mut TablesHarness, shard: ShardId, nodes: &[ProcessId]) {
 }
 
 /// What a node holds of the shard, which waits for managers.
-fn holds(node: ProcessId, shard: ShardId, last: (u64, u64)) -> Inventory {
+pub(super) fn holds(node: ProcessId, shard: ShardId, last: (u64, u64)) -> Inventory {
     let last = LogPosition::new(last.0, last.1);
     let name = format!("n{}", node.node);
     Inventory {
@@ -70,7 +70,12 @@ fn holds(node: ProcessId, shard: ShardId, last: (u64, u64)) -> Inventory {
 }
 
 /// The same of a process that runs and follows these tables.
-fn runs(node: ProcessId, shard: ShardId, last: (u64, u64), tables: &Tables) -> Inventory {
+pub(super) fn runs(
+    node: ProcessId,
+    shard: ShardId,
+    last: (u64, u64),
+    tables: &Tables,
+) -> Inventory {
     Inventory {
         process: Some(node),
         tables: Some(known(tables)),
@@ -79,7 +84,7 @@ fn runs(node: ProcessId, shard: ShardId, last: (u64, u64), tables: &Tables) -> I
     }
 }
 
-fn known(tables: &Tables) -> KnownTables {
+pub(super) fn known(tables: &Tables) -> KnownTables {
     let sessions = tables.sessions().iter();
     KnownTables {
         recovery: tables.version().recovery,
@@ -99,7 +104,7 @@ fn known(tables: &Tables) -> KnownTables {
     }
 }
 
-fn recovered(harness: &TablesHarness, found: &[Inventory]) -> Recovered {
+pub(super) fn recovered(harness: &TablesHarness, found: &[Inventory]) -> Recovered {
     recover(harness.tables.clone(), found, MANAGERS, NOW).unwrap()
 }
 

@@ -1,0 +1,88 @@
+//! A second recovery of the managers: the nodes follow the tables of the first one, which may have known less than a folder that is found later.
+
+use super::TablesHarness;
+use super::recovery::{MANAGERS, NOW, create, holds, place, placed, runs};
+use understudy_proto::ids::*;
+use understudy_protocol::tables::recovery::*;
+use understudy_protocol::tables::*;
+
+/// Managers that were recovered from a folder that is older than the namespace `later`, which no node remembered.
+struct LeftOut {
+    harness: TablesHarness,
+    older: Tables,
+    newer: Tables,
+    later: ShardId,
+    nodes: Vec<ProcessId>,
+}
+
+impl LeftOut {
+    fn new() -> LeftOut {
+        let (mut harness, _, nodes) = placed(ReplicationMode::Lazy);
+        let older = harness.tables.clone();
+        let later = create(&mut harness, "later", ReplicationMode::InSync);
+        place(&mut harness, later, &nodes);
+        let newer = harness.tables.clone();
+        let found: Vec<_> = nodes.iter().map(|n| holds(*n, later, (1, 9))).collect();
+        let first = recover(older.clone(), &found, MANAGERS, NOW).unwrap();
+        assert_eq!(first.report.unknown[0].shard, later);
+        harness.tables = first.tables;
+        let nodes = (1..=3).map(|n| harness.register(&format!("n{n}"), n, "b").unwrap());
+        let nodes = nodes.collect();
+        LeftOut {
+            harness,
+            older,
+            newer,
+            later,
+            nodes,
+        }
+    }
+
+    /// So many of the nodes answer.
+    fn recover(&self, folder: &Tables, answer: usize) -> Recovered {
+        let found = self.nodes[..answer].iter();
+        let found = found.map(|node| runs(*node, self.later, (1, 9), &self.harness.tables));
+        let found: Vec<_> = found.collect();
+        recover(folder.clone(), &found, MANAGERS, NOW + 60_000).unwrap()
+    }
+}
+
+#[test]
+fn a_newer_folder_brings_back_what_the_first_recovery_did_not_know() {
+    let mut left = LeftOut::new();
+    let since = create(&mut left.harness, "since", ReplicationMode::Lazy);
+    let Recovered { tables, report } = left.recover(&left.newer, 3);
+    assert!(!tables.shard_is_deleted(left.later));
+    let first_shard = |name| tables.namespace_by_name(name).map(|it| it.first_shard);
+    assert_eq!(first_shard("later"), Some(left.later));
+    assert_eq!(first_shard("since"), Some(since));
+    assert_eq!(tables.shard(left.later).unwrap().promotable().count(), 3);
+    assert_eq!(report.unknown, []);
+
+    // The folder's row is not the newest, whatever the nodes follow.
+    let Recovered { tables, .. } = left.recover(&left.newer, 2);
+    assert!(tables.shard(left.later).unwrap().awaits_a_person());
+}
+
+#[test]
+fn copies_that_the_first_recovery_did_not_know_are_not_deleted_after_the_second() {
+    let mut left = LeftOut::new();
+    // The applications need their namespace, and somebody makes it anew.
+    let anew = create(&mut left.harness, "later", ReplicationMode::InSync);
+    for folder in [&left.older, &left.newer, &left.harness.tables] {
+        let Recovered { tables, report } = left.recover(folder, 3);
+        assert!(!tables.shard_is_deleted(left.later));
+        assert_eq!(report.unknown[0].shard, left.later);
+        assert_eq!(tables.namespace_by_name("later").unwrap().first_shard, anew);
+    }
+}
+
+#[test]
+fn what_was_deleted_since_the_first_recovery_stays_so_and_what_is_deleted_later_goes() {
+    let mut left = LeftOut::new();
+    let delete = |name: &str| Command::DeleteNamespace { name: name.into() };
+    left.harness.run(delete("main")).unwrap();
+    left.harness.tables = left.recover(&left.newer, 3).tables;
+    assert_eq!(left.harness.tables.namespace_by_name("main"), None);
+    left.harness.run(delete("later")).unwrap();
+    assert!(left.harness.tables.shard_is_deleted(left.later));
+}
