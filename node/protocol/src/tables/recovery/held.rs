@@ -70,6 +70,11 @@ impl HeldCopy {
             orphans: saved.orphans,
         }
     }
+
+    /// Whether it has contents to lead with. What is staged beside them takes nothing from them, as in every failover.
+    pub(super) fn is_whole(&self) -> bool {
+        self.present && (self.complete || self.last > LogPosition::ZERO)
+    }
 }
 
 /// The tables as a node followed them, whole as of their revision but for what only managers need.

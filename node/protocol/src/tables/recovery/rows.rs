@@ -4,6 +4,9 @@
 //! So an in_sync shard without a running primary takes as members only copies that are as far as any other, and that only where
 //! so few copies are missing that no whole set can be among them. Otherwise the failover waits for a person's choice.
 //!
+//! That count speaks only of what was committed since the row's time. Before it the minimum may have been lower, and members may have been
+//! lost and left the row. All of that is with the row's candidates, so one of them has to answer, too.
+//!
 //! Nobody can tell whether those that are missing were cut off together with the lost managers, and went on for a while: with other copies,
 //! or with a lower minimum. So the failover lists them in an open cut, and what they bring back is judged like after a forced one.
 
@@ -43,6 +46,8 @@ struct FoundShard<'a> {
     first: Epoch,
     /// The complete copy that has most.
     best: Option<(CopyId, LogPosition)>,
+    /// A copy answered that the row lets be promoted without a person: it has what was committed up to the row's time.
+    has_candidate: bool,
 }
 
 impl Tables {
@@ -110,12 +115,12 @@ impl<'a> FoundShard<'a> {
     ) -> FoundShard<'a> {
         let known = copies.iter().filter(|(copy, _)| nodes.contains(&copy.node));
         let known: BTreeMap<CopyId, HeldCopy> = known.copied().collect();
-        let whole = known
-            .iter()
-            .filter(|(_, held)| held.present && held.complete);
+        let whole = known.iter().filter(|(_, held)| held.is_whole());
         let was_primary = |copy: CopyId| row.primary.map(ProcessId::copy) == Some(copy);
-        let best = whole.max_by_key(|(copy, held)| (held.last, was_primary(**copy)));
+        let best = whole.max_by_key(|(copy, held)| (held.last, held.complete, was_primary(**copy)));
+        let has_candidate = row.candidates().any(|copy| found.has_store(copy));
         FoundShard {
+            has_candidate: has_candidate && row.forcing().is_none(),
             found,
             nodes,
             last: copies
@@ -194,7 +199,7 @@ impl<'a> FoundShard<'a> {
         }
         let Some((best, _)) = self.best else { return };
         lead(row, best);
-        let whole = |held: &&HeldCopy| held.present && held.complete;
+        let whole = |held: &&HeldCopy| held.is_whole();
         let logs = self.copies.values().filter(whole);
         let base = logs.map(|held| held.base).max().unwrap_or_default();
         // With less, others could not undo what they have beyond it.
@@ -226,7 +231,7 @@ impl<'a> FoundShard<'a> {
         row.in_sync = row.primary.map(ProcessId::copy).into_iter().collect();
         let most = self.best.map(|(_, last)| last).filter(|_| certain);
         for (copy, held) in &self.copies {
-            if held.present && held.complete && Some(held.last) == most {
+            if held.is_whole() && Some(held.last) == most {
                 complete(row, *copy);
                 row.in_sync.insert(*copy);
             }
@@ -235,9 +240,11 @@ impl<'a> FoundShard<'a> {
     }
 
     /// Whether so few nodes are missing that one of any set that committed something has answered. Where nobody remembers the newest
-    /// tables, the minimum may have been lowered since, and a single copy may have committed alone.
+    /// tables, the minimum may have been lowered since, and a single copy may have committed alone. And what was committed before the row's
+    /// time only its candidates have for sure.
     fn is_certain(&self, missing: usize, row: &ShardRow) -> bool {
-        let least = row.min_in_sync.filter(|_| self.found.current).unwrap_or(1);
+        let counts = self.found.current && self.has_candidate;
+        let least = row.min_in_sync.filter(|_| counts).unwrap_or(1);
         missing < least as usize
     }
 

@@ -1,0 +1,71 @@
+//! Who may be promoted in an in_sync shard after a recovery of the managers: only a copy that has everything that was committed.
+
+use super::TablesHarness;
+use super::recovery::{holds, placed, recovered, runs};
+use understudy_proto::ids::*;
+use understudy_protocol::tables::recovery::*;
+use understudy_protocol::tables::*;
+
+fn leaves_the_set(harness: &mut TablesHarness, shard: ShardId, node: ProcessId) {
+    let (epoch, copy) = (Epoch(1), node.copy());
+    let op = RowOp::DropInSync { epoch, copy };
+    harness.change(shard, op).unwrap();
+}
+
+fn set_minimum(harness: &mut TablesHarness, min: u32) {
+    let change = NamespaceChange {
+        min_in_sync: Some(min),
+        ..NamespaceChange::default()
+    };
+    let name = "main".to_string();
+    let command = Command::ChangeNamespace { name, change };
+    harness.run(command).unwrap();
+}
+
+/// n1 and n2 committed up to 1.20 without n3. n2 has just begun a full copy when n1 is lost with the managers.
+#[test]
+fn a_copy_that_takes_a_full_copy_counts_with_its_old_contents() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
+    leaves_the_set(&mut harness, shard, nodes[2]);
+    leaves_the_set(&mut harness, shard, nodes[1]);
+    let mut found = [
+        runs(nodes[1], shard, (1, 20), &harness.tables),
+        runs(nodes[2], shard, (1, 9), &harness.tables),
+    ];
+    found[0].copies[0].complete = false;
+    let Recovered { tables, report } = recovered(&harness, &found);
+    assert_eq!(report.shards[0].action, RecoveryAction::Failover);
+    let row = tables.shard(shard).unwrap();
+    assert_eq!(row.promotable().collect::<Vec<_>>(), [nodes[1].copy()]);
+}
+
+/// n1 committed alone. The others are back and the minimum is raised again, but they have not caught up when n1 is lost with the managers.
+#[test]
+fn a_minimum_that_was_raised_says_nothing_of_what_was_committed_before() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
+    set_minimum(&mut harness, 1);
+    leaves_the_set(&mut harness, shard, nodes[1]);
+    leaves_the_set(&mut harness, shard, nodes[2]);
+    set_minimum(&mut harness, 2);
+    // Nor does a second recovery take the row of the first one for a set that has committed.
+    for _ in 0..2 {
+        let found = [nodes[1], nodes[2]].map(|node| runs(node, shard, (1, 9), &harness.tables));
+        let Recovered { tables, report } = recovered(&harness, &found);
+        assert_eq!(report.shards[0].action, RecoveryAction::Person);
+        harness.tables = tables;
+    }
+}
+
+/// n1 and n2 committed without n3, and then the disk of n2 died.
+#[test]
+fn a_member_that_was_declared_lost_is_missing_too() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
+    leaves_the_set(&mut harness, shard, nodes[2]);
+    let copy = nodes[1].copy();
+    harness.change(shard, RowOp::DropWitness { copy }).unwrap();
+    harness.is_down(copy.node);
+    harness.run(Command::DeclareStoreLost { copy }).unwrap();
+    let found = [runs(nodes[2], shard, (1, 9), &harness.tables)];
+    let Recovered { report, .. } = recovered(&harness, &found);
+    assert_eq!(report.shards[0].action, RecoveryAction::Person);
+}
