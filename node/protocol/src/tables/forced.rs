@@ -82,6 +82,15 @@ impl ShardRow {
         stores.collect()
     }
 
+    /// A person's choice is carried out. Members stay candidates because they have everything that was committed; but those that a recovery
+    /// named may lack what the chosen copy brought back. They enter again like any other copy.
+    pub(super) fn forget_guessed_set(&mut self) {
+        if self.forcing().is_some() && self.is_uncertain() {
+            self.in_sync.clear();
+            self.eligible.clear();
+        }
+    }
+
     /// The begun failover ends in that epoch.
     pub(super) fn note_forced(&mut self, epoch: Epoch) {
         self.forced = match self.forcing() {

@@ -270,6 +270,7 @@ impl ShardRow {
         assert!(epoch > self.epoch, "epoch {epoch} after {}", self.epoch);
         self.open_cut(epoch, last, self.cut_stores(copy, sealed, lost));
         self.note_forced(epoch);
+        self.forget_guessed_set();
         let old = self.primary.map(ProcessId::copy).filter(|c| *c != copy);
         self.forget_role(copy);
         self.secondaries.extend(old);

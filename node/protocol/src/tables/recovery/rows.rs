@@ -271,6 +271,7 @@ impl<'a> FoundShard<'a> {
         let highest = row.epoch.max(self.promised).max(self.last).max(begun);
         let preferred = self.best.map(|(copy, _)| copy);
         let chosen = row.primary.map(ProcessId::copy);
+        let heard_all = self.found.all && action != RecoveryAction::Person;
         row.begun = Some(Begun {
             epoch: Epoch(highest.next().0 + self.found.apart()),
             preferred,
@@ -281,7 +282,7 @@ impl<'a> FoundShard<'a> {
                     least: FOR_A_PERSON,
                     stopped: None,
                 }),
-            uncertain: self.found.strict && row.is_in_sync() && !self.found.all,
+            uncertain: self.found.strict && row.is_in_sync() && !heard_all,
         });
     }
 }

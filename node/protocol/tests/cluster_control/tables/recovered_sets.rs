@@ -69,3 +69,36 @@ fn a_member_that_was_declared_lost_is_missing_too() {
     let Recovered { report, .. } = recovered(&harness, &found);
     assert_eq!(report.shards[0].action, RecoveryAction::Person);
 }
+
+/// n1 and n2 committed up to 1.20, and were missing at the recovery. n1 is back, is chosen, and fails before anybody has followed it.
+#[test]
+fn the_copy_that_a_recovery_only_named_is_no_candidate_after_another_was_chosen() {
+    for is_sealed in [true, false] {
+        let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
+        harness.tables = recovered(&harness, &[holds(nodes[2], shard, (1, 9))]).tables;
+        let behind = harness.register("n3", 3, "b").unwrap().copy();
+        let promoted = harness.register("n1", 1, "b").unwrap();
+        let (copy, last) = (promoted.copy(), LogPosition::new(1, 20));
+        let row = harness.tables.shard(shard).unwrap().clone();
+        let choice = Command::ForcePromotion {
+            shard,
+            revision: row.revision,
+            forced: Forced {
+                copy,
+                least: last,
+                stopped: None,
+            },
+        };
+        harness.run(choice).unwrap();
+        let sealed = is_sealed.then_some(behind).into_iter().chain([copy]);
+        let promote = RowOp::Promote {
+            epoch: row.begun.unwrap().epoch,
+            promoted,
+            last,
+            sealed: sealed.collect(),
+        };
+        harness.change(shard, promote).unwrap();
+        let row = harness.tables.shard(shard).unwrap();
+        assert_eq!(row.candidates().collect::<Vec<_>>(), [copy]);
+    }
+}
