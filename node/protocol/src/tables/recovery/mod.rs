@@ -55,13 +55,23 @@ struct Inventories<'a> {
 }
 
 impl<'a> Inventories<'a> {
-    /// `folder`: of the last change of a row that the manager's folder has.
-    fn new(found: &'a [Inventory], folder: Revision) -> Inventories<'a> {
+    /// A machine that was replaced may answer beside its successor. Then the store counts that the newest tables name.
+    fn new(found: &'a [Inventory], folder: &Tables) -> Inventories<'a> {
+        let newest = found.iter().filter_map(|found| found.tables.as_ref());
+        let newest = newest.max_by_key(|known| known.version());
+        let named: BTreeSet<CopyId> = match newest.filter(|it| it.version() > folder.version()) {
+            Some(known) => known.nodes.iter().map(NodeRow::copy).collect(),
+            None => folder.nodes().map(NodeRow::copy).collect(),
+        };
+        let rank = |found: &Inventory| {
+            let is_named = found.copy().is_some_and(|copy| named.contains(&copy));
+            (is_named, found.process.is_some())
+        };
         let mut stores: BTreeMap<NodeId, &Inventory> = BTreeMap::new();
         for inventory in found {
             let Some(node) = inventory.node else { continue };
             let known = stores.get(&node);
-            if known.is_none_or(|known| known.process.is_none()) {
+            if known.is_none_or(|known| rank(known) < rank(inventory)) {
                 stores.insert(node, inventory);
             }
         }
@@ -71,7 +81,7 @@ impl<'a> Inventories<'a> {
         let followed = followed.filter_map(|found| Some(found.tables.as_ref()?.revision));
         let followed = followed.max();
         Inventories {
-            current: followed.is_some() && followed >= newest.max(Some(folder)),
+            current: followed.is_some() && followed >= newest.max(Some(folder.naming.revision)),
             stores,
             missing: BTreeSet::new(),
             all: false,
@@ -126,7 +136,7 @@ pub fn recover(
         revision: tables.revision,
         ..RecoveryReport::default()
     };
-    let mut found = Inventories::new(inventories, tables.naming.revision);
+    let mut found = Inventories::new(inventories, &tables);
     let folder = tables.clone();
     report.newer = tables.take_over_newest(&found);
     if found.newest_recovery() > folder.version().recovery {
@@ -136,8 +146,7 @@ pub fn recover(
     found.strict = tables.is_strict();
     found.recovery = tables.next_recovery(inventories, now_ms);
     tables.take_in_nodes(&mut found, &mut report);
-    // Of a time at which a person had given it up by mistake.
-    tables.naming.lost.retain(|copy| !found.has_store(*copy));
+    tables.take_stores_back(&found, folder.revision);
     tables.revision = Revision(tables.newest_revision(inventories).0 + REVISIONS);
     report.new_revision = tables.revision;
     tables.recover_rows(&found, &mut report);
@@ -286,6 +295,19 @@ impl Tables {
         let last = ids.copied().max().unwrap_or_default();
         let last = last.max(self.membership.last_id);
         self.membership.last_id = NodeId(last.0 + found.margin());
+    }
+
+    /// The folder, of that revision, may be of a time at which a person had given a store up by mistake, and nodes are not told what is
+    /// lost. A store that answers is not; and one that a later row names may not be, so open cuts have to wait for it.
+    fn take_stores_back(&mut self, found: &Inventories, folder: Revision) {
+        let later = self
+            .naming
+            .shards
+            .values()
+            .filter(|row| row.revision > folder);
+        let named: BTreeSet<CopyId> = later.flat_map(|row| row.copies()).collect();
+        let is_back = |copy: &CopyId| found.has_store(*copy) || named.contains(copy);
+        self.naming.lost.retain(|copy| !is_back(copy));
     }
 
     /// Ids are given once. Copies of shards that the tables do not know are of namespaces that were made since: nobody deletes

@@ -332,6 +332,62 @@ fn a_store_that_answers_is_not_lost() {
     assert!(!tables.is_lost(copy));
 }
 
+/// The same folder. The store became primary after it was taken back, and does not answer now.
+#[test]
+fn a_store_that_later_rows_name_is_waited_for() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+    let (node, copy) = (nodes[1].node, nodes[1].copy());
+    harness.is_down(node);
+    harness.run(Command::DeclareStoreLost { copy }).unwrap();
+    let folder = harness.tables.clone();
+    harness.run(Command::TakeStoreBack { copy }).unwrap();
+    harness.is_in(node, NodeState::Up);
+    let promote = |harness: &mut TablesHarness, promoted, sealed: &[ProcessId]| {
+        let row = harness.tables.shard(shard).unwrap();
+        let op = RowOp::Promote {
+            epoch: row.begun.unwrap().epoch,
+            promoted,
+            last: LogPosition::new(row.epoch.0, 9),
+            sealed: sealed.iter().map(|node| node.copy()).collect(),
+        };
+        harness.change(shard, op).unwrap();
+    };
+    let (epoch, preferred) = (Epoch(2), None);
+    let begin = RowOp::BeginFailover { epoch, preferred };
+    harness.change(shard, begin).unwrap();
+    promote(&mut harness, nodes[1], &nodes);
+    let others = [nodes[0], nodes[2]];
+    let found = others.map(|node| runs(node, shard, (2, 9), &harness.tables));
+    harness.tables = recover(folder, &found, MANAGERS, NOW).unwrap().tables;
+    promote(&mut harness, nodes[0], &others);
+    assert!(harness.tables.shard(shard).unwrap().cut_lists(copy));
+}
+
+/// The machine that was replaced runs again, and the folder still has its address.
+#[test]
+fn of_two_stores_of_a_node_the_one_counts_that_the_newest_tables_name() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+    let folder = harness.tables.clone();
+    let old = Inventory {
+        tables: Some(known(&folder)),
+        ..holds(nodes[1], shard, (1, 9))
+    };
+    let copy = nodes[1].copy();
+    harness.is_down(copy.node);
+    harness.run(Command::DeclareStoreLost { copy }).unwrap();
+    let successor = harness.register("n2", 22, "a").unwrap();
+    let new = Inventory {
+        tables: Some(known(&harness.tables)),
+        ..holds(successor, shard, (1, 20))
+    };
+    for found in [[old.clone(), new.clone()], [new, old]] {
+        let Recovered { tables, report } = recover(folder.clone(), &found, MANAGERS, NOW).unwrap();
+        assert_eq!(tables.node(copy.node).unwrap().store, successor.store);
+        let best = (copy.node, LogPosition::new(1, 20));
+        assert_eq!(report.shards[0].best, Some(best));
+    }
+}
+
 #[test]
 fn a_primary_that_may_be_cut_off_alone_waits_for_a_person() {
     let (harness, shard, nodes) = placed(ReplicationMode::InSync);
