@@ -15,7 +15,7 @@ use super::row::{Begun, ShardRow};
 use super::state::Tables;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use understudy_proto::ids::{CopyId, Epoch, LogPosition, ProcessId, RequestId};
+use understudy_proto::ids::{CopyId, Epoch, LogPosition, NodeId, ProcessId, RequestId};
 
 /// The copy that a person chose, until it is promoted or another one is chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -136,6 +136,13 @@ impl Tables {
             }
             _ => self.check_choice(row, forced.copy),
         }
+    }
+
+    /// The copy that a person means by a node. The row may also name a store that the node had before, and none leaves it in a failover.
+    pub fn copy_at(&self, row: &ShardRow, node: NodeId) -> Option<CopyId> {
+        let of_node = || row.copies().filter(|copy| copy.node == node);
+        let present = of_node().find(|copy| self.process_of(*copy).is_some());
+        present.or_else(|| of_node().next())
     }
 
     /// Whether a person may choose that copy: a complete one, and without any that is up one that joins.

@@ -239,3 +239,26 @@ fn later_failovers_know_that_one_was_forced() {
     assert_eq!(assignment.forced, Some(Epoch(2)));
     assert!(assignment.open_cut_lists_me);
 }
+
+/// n2 got a new disk while n3 was away, so the row still names the old one. Then the primary is lost, before the new copy is a member.
+#[test]
+fn a_node_with_a_new_store_can_be_chosen_while_the_row_names_its_old_one() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
+    harness.is_down(nodes[2].node);
+    harness.is_down(nodes[1].node);
+    let new = harness.register("n2", 22, "a").unwrap();
+    let (epoch, copy, leaving) = (Epoch(1), new.copy(), false);
+    for op in [
+        RowOp::AddJoining { copy, leaving },
+        RowOp::Complete { epoch, copy },
+    ] {
+        harness.change(shard, op).unwrap();
+    }
+    harness.is_down(nodes[0].node);
+    let copy = harness
+        .tables
+        .copy_at(row(&harness, shard), new.node)
+        .unwrap();
+    force(&mut harness, shard, Forced { copy, ..of(new) }).unwrap();
+    promote(&mut harness, shard, new, LogPosition::new(1, 5), &[new]).unwrap();
+}

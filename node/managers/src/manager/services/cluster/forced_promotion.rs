@@ -12,7 +12,7 @@ use understudy_ports::wire::tables::{nodes, primary};
 use understudy_ports::wire::{log_position, request_id, to_request_id};
 use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_proto::v1::{self, PromotionCopy};
-use understudy_proto::{CopyId, Incarnation, LogPosition, ProcessId, ShardId};
+use understudy_proto::{CopyId, Incarnation, LogPosition, NodeId, ProcessId, ShardId};
 use understudy_protocol::control::describe::{
     Beyond, DescribeRequest, DescribedCopy, LACKING_MAX, LogEnd, ShownState, lacking,
 };
@@ -266,9 +266,9 @@ impl ForcedPromotion<'_> {
     /// The copy of that node, which a person wants to be primary.
     fn chosen(&self, entry: &ShardRow, node: u64) -> Result<CopyId, Failure> {
         let none = || Failure::no(Reason::NotAllowed, "that node has no copy of the shard");
-        let copy = entry.copies().find(|copy| copy.node.0 == node);
-        let copy = copy.ok_or_else(none)?;
         let view = self.0.group.stale()?;
+        let copy = view.look(|tables| tables.copy_at(entry, NodeId(node)));
+        let copy = copy.ok_or_else(none)?;
         view.look(|tables| tables.check_choice(entry, copy))?;
         Ok(copy)
     }

@@ -95,7 +95,9 @@ fn target(tables: &Tables, shard: ShardId, node: u64) -> Result<(Epoch, Option<C
             .node(copy.node)
             .is_some_and(|row| row.state == NodeState::Up)
     };
-    let mut secondaries = entry.secondaries.iter();
+    // The row may still name a store that its node had before.
+    let secondaries = entry.secondaries.iter();
+    let mut secondaries = secondaries.filter(|copy| tables.process_of(**copy).is_some());
     let found = match node {
         0 => secondaries.find(up),
         node => secondaries.find(|copy| copy.node.0 == node),
