@@ -370,6 +370,8 @@ fn a_copy_that_a_start_found_damaged_follows_and_is_told_to_be_damaged() {
         panic!("{notices:?}");
     };
     assert!(report.damaged && report.promised == Epoch(4), "{report:?}");
+    // It may be all that is left, so a person can choose it.
+    assert!(damaged.copies.get(SHARD).unwrap().report().complete);
 }
 
 #[test]

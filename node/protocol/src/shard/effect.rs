@@ -427,6 +427,7 @@ pub struct Report {
     pub durable: LogPosition,
     pub checksum: u64,
     pub orphans: u64,
+    /// A person can choose it as primary: it has whole contents and can go on with them. A damaged copy is better than none.
     pub complete: bool,
     /// The newest epoch in which it was found on its primary's branch, with all that was cut off in its orphan log; at the
     /// primary its own.

@@ -72,7 +72,7 @@ impl Replica {
             durable: local.durable(),
             checksum: local.checksum(),
             orphans: local.orphans(),
-            complete: local.is_whole() && !local.is_damaged(),
+            complete: local.is_whole() && !local.is_broken(),
             followed: local.followed(),
             serving: self.role.serving(),
             applied: local.visible(),
