@@ -84,15 +84,16 @@ impl fmt::Display for AttemptError {
 /// The class of an error: what a caller, a shell or a supervisor acts on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Class {
-    /// The request itself is wrong. Nothing changed; the same request will always be refused.
+    /// The request is wrong: a field, a limit, keys of several shards, or an id that was used for other content. Nothing changed; the
+    /// same request will always be refused.
     Invalid,
     /// The namespace, name or id does not exist.
     NotFound,
     /// The state of the cluster does not allow it, or this build cannot do it. Nothing changed.
     Refused,
-    /// The caller's position lies on a branch that a failover cut off.
+    /// A failover cut off something that the caller has read. Call `forget_tokens` of the namespace, and read again.
     Forked,
-    /// The position asked for is no longer kept.
+    /// The log no longer goes back so far. Begin at `first` in the metadata.
     Compacted,
     /// No server could do it in time. Nothing changed.
     Unavailable,

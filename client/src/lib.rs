@@ -52,6 +52,8 @@
 //! # }
 //! ```
 //!
+//! Keys and values are `Bytes`, which are not copied.
+//!
 //! Each of these stands on those before it:
 //!
 //! | | |

@@ -2,6 +2,8 @@
 # Builds the Debian package and prints its path. node/Cargo.toml lists what is in it; manual pages and completions are made here, by the
 # program. Arguments go to `cargo deb`, such as --output FOLDER. See docs/building.md.
 #   UNDERSTUDY_BINARY=FILE bash node/packaging/deb.sh    packs this program, and builds none
+# The same program without a package:
+#   CARGO_PROFILE_RELEASE_LTO=fat CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1 cargo build --release --locked --package understudy-node
 set -euo pipefail
 program_given=${UNDERSTUDY_BINARY:+$(realpath -e -- "$UNDERSTUDY_BINARY")}
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."

@@ -168,7 +168,7 @@ pub const SCRUB_KEYS_TOLD_MAX: usize = 10;
 pub const COPY_CHUNK_BYTES_MAX: usize = 1024 * 1024;
 /// Shards that backups read from a node at the same time; `OVERLOADED`.
 pub const BACKUP_STREAMS_MAX: usize = 8;
-/// [backups that build on each other](backup.md#what-came-since-another-one), including the first one.
+/// [backups that build on each other](backup.md#incremental-backups), including the first one.
 pub const BACKUP_CHAIN_MAX: usize = 100;
 /// Key prefixes of [a subscriber](distribution.md).
 pub const SCOPE_PREFIXES_MAX: usize = 64;

@@ -1,6 +1,8 @@
 //! One read: objects of one shard at one level.
 //!
 //! A read changes nothing, so it never ends as *outcome unknown*: it is answered, or unavailable.
+//!
+//! A copy that is behind may wait for a quarter of `attempt_timeout`. Then the client asks the next copy.
 
 use crate::check;
 use crate::error::{AttemptError, Error};

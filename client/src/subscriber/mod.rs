@@ -18,6 +18,14 @@
 //! # }
 //! ```
 //!
+//! `start` returns at once if the cache has a state. If there is none, `start_patiently` waits for a server as long as it takes. With
+//! `fresh` both wait for the newest state.
+//!
+//! `values` returns a state that does not change while you use it, and `open` reads a large value piece by piece. `rejected` says why
+//! the newest version is not used, `trouble` why nothing new arrives, and `age` how old the state is at most.
+//!
+//! In the check, `next.is_open()` says that the update waits for consent. A subscription with `without_consent` is not asked.
+//!
 //! `machine` decides, on the states in `contents`, and is pure. The rest comes with the feature `subscriber`: `keeper` carries out what
 //! it says, with the folder of `cache`; `stream` follows a server, and says on each `open_stream` how the subscriber stands;
 //! `subscription` is what a program sees. Large files come behind the objects that name them (`fetching`), into `files`. Relays serve others with what `relaying` tells them.

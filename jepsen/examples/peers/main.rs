@@ -6,6 +6,9 @@
 //!
 //! `rows` says what is compared, `subjects` who is measured in which order, `stage` starts them, `load` is the one load for all.
 //! `understudy`, `redis` (with `resp`), `etcd` and `echo` start their servers and have a client each.
+//!
+//! For Understudy, the bytes sent are from the metric `understudy_sent_record_bytes_total`, and the bytes on disk from
+//! `understudy_store_bytes_total`.
 
 mod at_rest;
 mod echo;

@@ -2,6 +2,9 @@
 //!
 //! The harness starts, breaks and joins the processes; it knows nothing of what they do. To test another system, implement
 //! [`System`] and [`Client`] for it: the workloads and their checkers stay as they are. `jepsen/examples/etcd` does so for etcd.
+//! Switch off the retries of the system's own client, because otherwise writes can run twice. Let each client stay with one member, so
+//! that an old leader has clients, too.
+//!
 //! Here is all that it takes, for processes that only sleep and registers that nothing can break, since they are in the clients:
 //!
 //! ```

@@ -1,9 +1,13 @@
-//! docs/forecast.md shows what the worked examples give: their tables are computed again here. UNDERSTUDY_REWRITE=1 writes them anew.
+//! What a worked example gives stands in the head of its file, or else below its command in docs/forecast.md. These tables are
+//! computed again here. UNDERSTUDY_REWRITE=1 writes them anew.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use understudy_forecast::result::{Table, summary};
 use understudy_forecast::{Forecast, Scenario};
+
+/// Announces the table in the head of a scenario.
+const RESULT: &str = "# `understudy forecast` gives this result";
 
 fn scenarios() -> Vec<PathBuf> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios");
@@ -32,10 +36,30 @@ fn markdown(table: &Table) -> String {
     format!("{}{line}|\n{rows}", row(&table.heading))
 }
 
+/// Whether the first table after these words of a file is this one. `margin`: what each of its lines begins with.
+fn has_table(path: &Path, after: &str, margin: &str, table: &str) -> bool {
+    let mut text = fs::read_to_string(path).expect("it can be read");
+    let made: String = table
+        .lines()
+        .map(|row| format!("{margin}{row}\n"))
+        .collect();
+    let after = text.find(after).expect("the words are there");
+    let begins = text[after..].find(&format!("\n{margin}| "));
+    let begins = after + begins.expect("a table follows") + 1;
+    let ends = text[begins..].find("\n\n").map(|at| begins + at + 1);
+    let shown = begins..ends.unwrap_or(text.len());
+    if std::env::var_os("UNDERSTUDY_REWRITE").is_none() {
+        return text[shown] == made;
+    }
+    text.replace_range(shown, &made);
+    fs::write(path, text).expect("it can be written");
+    true
+}
+
 #[test]
-fn every_worked_example_gives_the_table_below_its_command() {
+fn every_worked_example_gives_the_table_that_is_shown() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/forecast.md");
-    let mut page = fs::read_to_string(&path).expect("the page is there");
+    let page = fs::read_to_string(&path).expect("the page is there");
     let mut wrong = Vec::new();
     let files = scenarios();
     assert!(files.len() >= 3, "{files:?}");
@@ -46,22 +70,16 @@ fn every_worked_example_gives_the_table_below_its_command() {
         let combinations = combinations.unwrap_or_else(|mistakes| panic!("{mistakes}"));
         let made = markdown(&summary(&compute(&combinations)));
         let command = format!("understudy forecast node/forecast/scenarios/{name}\n");
-        let after = page.find(&command).map(|at| at + command.len());
-        let after = after.unwrap_or_else(|| panic!("the page lacks the command {command}"));
-        let begins = page[after..].find("\n| ").map(|at| after + at + 1);
-        let begins = begins.unwrap_or_else(|| panic!("no table follows {command}"));
-        let ends = page[begins..].find("\n\n").map(|at| begins + at + 1);
-        let ends = ends.unwrap_or(page.len());
-        if page[begins..ends] != made {
+        assert!(page.contains(&command), "the page lacks {command}");
+        let right = match text.contains(RESULT) {
+            true => has_table(&file, RESULT, "# ", &made),
+            false => has_table(&path, &command, "", &made),
+        };
+        if !right {
             wrong.push(format!("{name} gives\n{made}"));
-            page.replace_range(begins..ends, &made);
         }
     }
-    if std::env::var_os("UNDERSTUDY_REWRITE").is_some() {
-        fs::write(&path, page).expect("the page can be written");
-    } else {
-        assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
 #[test]

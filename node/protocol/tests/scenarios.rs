@@ -1,7 +1,14 @@
 //! The stories in `node/protocol/scenarios/`: commands and what the real replicas do upon them, as transcripts for people.
 //!
 //! One test a file. The replicas are the real ones, over the in-memory store; what is here only schedules, and writes down.
-//! With `UNDERSTUDY_REWRITE=1` the expected parts are rewritten instead of compared.
+//! When a story fails, lines with `-` are in the file, and lines with `+` happened instead.
+//!
+//! To add a story, make a file with a comment and commands, and add its name below. Then let this command write into the files what
+//! happens, also after a change of the protocol. Read the result before you keep it.
+//!
+//! ```text
+//! UNDERSTUDY_REWRITE=1 cargo nextest run --cargo-profile ci -p understudy-protocol --test scenarios
+//! ```
 //!
 //! | command | does |
 //! |---|---|

@@ -19,20 +19,26 @@ fn words(needs: Needs) -> String {
     }
 }
 
+/// Service by service.
+fn methods_that_need(needs: Needs) -> String {
+    let calls = Call::ALL.iter().filter(|call| needs_of(**call) == needs);
+    let names: Vec<_> = calls.map(|call| call.names()).collect();
+    let services = names.chunk_by(|one, next| one.0 == next.0).map(|names| {
+        let methods = names.iter().map(|(_, method)| format!("`{method}`"));
+        format!("{}: {}", names[0].0, methods.collect::<Vec<_>>().join(", "))
+    });
+    services.collect::<Vec<_>>().join("; ")
+}
+
 #[test]
 fn the_page_of_security_says_what_each_call_needs() {
-    let mut table = row(["methods", "need"]) + &row(["---", "---"]);
-    let mut calls = Call::ALL.iter().copied().peekable();
-    while let Some(call) = calls.next() {
-        let (service, method) = call.names();
-        let mut methods = vec![method];
-        let same = |next: &Call| next.names().0 == service && needs_of(*next) == needs_of(call);
-        while let Some(next) = calls.next_if(same) {
-            methods.push(next.names().1);
+    let mut table = row(["need", "methods"]) + &row(["---", "---"]);
+    let mut listed = Vec::new();
+    for needs in Call::ALL.iter().map(|call| needs_of(*call)) {
+        if !listed.contains(&needs) {
+            listed.push(needs);
+            table += &row([&words(needs), &methods_that_need(needs)]);
         }
-        let methods = methods.iter().map(|method| format!("`{method}`"));
-        let methods = methods.collect::<Vec<_>>().join(", ");
-        table += &row([&format!("{service}: {methods}"), &words(needs_of(call))]);
     }
     is_up_to_date("docs/security.md", &table);
 }

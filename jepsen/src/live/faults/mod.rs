@@ -2,6 +2,9 @@
 //!
 //! `plan` draws from a seed what happens when; `apply` does it and takes it back. Whom a fault hits is found out when it
 //! begins: who is primary then is nothing that a seed knows.
+//!
+//! Some faults need programs: `clock` needs libfaketime (Debian's `faketime`), `disk` needs `mkfs.ext4`, and `upgrade` an older binary
+//! (`--upgrade-from`). Without root, or with `--plain`, all processes are on loopback, and faults that need root are skipped.
 
 mod apply;
 mod hardware;

@@ -2,6 +2,9 @@
 //!
 //! An algorithm decides what its servers do with transactions, messages and what became durable. The world has clients, links,
 //! processors, disks and outages, and measures.
+//!
+//! To add one, implement [`Algorithm`] in a file here; its documentation has an example. Then give it a `Kind` and an entry of `ALGORITHMS`
+//! in `scenario/algorithms.rs`, and a line in [`run`].
 
 mod eager_everywhere;
 mod eager_primary;

@@ -3,6 +3,9 @@
 //! Whoever votes counts, so a manager votes only when it is the one that was meant, belongs to this cluster, has the log, and
 //! answers at this moment; one that does not get there is taken back. And nobody is removed whose loss leaves no majority
 //! that answers. All of it runs in a task of the leader's (`membership`), or finishes what an earlier leader left (`membership_repair`).
+//!
+//! A new manager votes when it lacks at most 64 log entries. If it makes no progress for 30 s, the leader removes it again, and it can be
+//! added once more with the same folder.
 
 use super::group::{Group, not_leader, stopped};
 use super::leader_call::ManagerChange;

@@ -2,6 +2,9 @@
 //!
 //! A report ends the waits for exactly one process. That a leader asks for a restart decides nothing: the new process registers
 //! like any other. How often a node failed is known to this leader only, and forgotten with its leadership.
+//!
+//! The first restart is asked for when a node has been down for 2 s, the next ones after 4 s, 8 s and so on, at most every 64 s. The agent
+//! sends SIGTERM, and a second later SIGKILL.
 
 use super::controller::Action;
 use super::leader::Leader;

@@ -1,4 +1,6 @@
 //! What each shard needs next: its first place, its number of copies, its closed cuts. One change of a row at a time.
+//!
+//! At most 16 copies join at a node at a time. Damaged copies of a shard are rebuilt one after the other.
 
 use super::leader::Leader;
 use super::message::{Condition, CopyReport};

@@ -3,6 +3,13 @@
 //! A copy enters only by a compare-and-set on the very revision that the asking primary knew, so that an unanswered request
 //! can never come true behind a newer row. A copy may leave at any time: whoever still demands its acknowledgements only
 //! demands more than it has to. The primary is always a member.
+//!
+//! A damaged copy gets a full copy when the set does not need it, or when it has left the set and nothing was committed for 5 s. A damaged
+//! copy that can still take records is back in the set within that time. One that is not back breaks with each record, and would keep the
+//! shard from committing for ever. Its old contents stay until the full copy is complete, so a person can still choose them.
+//!
+//! A new minimum that is set during a failover counts from the next primary on. After a failover the set has the new primary and the
+//! members that were sealed.
 
 use super::refusal::{Refusal, not_allowed};
 use super::row::ShardRow;

@@ -1,6 +1,10 @@
 //! The membership table: who the data nodes are, where they are reached, and in what state they are.
 //!
 //! A row is found by the node's name, which its operator chose; its id and incarnations are given here.
+//!
+//! A row has the node's name, id, store, number of starts, addresses, site, labels, capacity and state. A node can come back with an empty
+//! folder under its old name as soon as its old process counts as down. Until then it is refused (`NodeNameTaken`). A store that belonged
+//! to another node, or to a node that was removed, is refused for ever.
 
 use super::refusal::{Refusal, check_name, invalid};
 use crate::features::FeatureLevel;

@@ -5,6 +5,8 @@
 //! the node comes back with an empty one under a new store id: a new copy, that nobody takes for what the old one promised.
 //! Of a store that is noted to be damaged only the copies are given up that are: others may count on the rest.
 //! Nothing is deleted here, and a store that is only in use, of another format or on a disk that fails is left alone.
+//!
+//! A single copy that cannot be repaired sets the whole store aside, because the disk may have damaged others, too.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

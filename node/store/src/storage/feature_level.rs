@@ -2,6 +2,8 @@
 //! and a program that knows less leaves it alone.
 //!
 //! It rises with the next round of the writer, so that nothing newer is ever on the disk before it.
+//!
+//! docs/storage.md lists the formats.
 
 use super::keys::{self, Family, StoreKey};
 use super::open::{Database, OpenError};

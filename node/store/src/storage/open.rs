@@ -1,10 +1,14 @@
 //! Opening a data folder's store: its lock, its logs after a power cut, its format.
 //!
 //! ```text
-//! <data>/store.lock        held by the process that has the store open
+//! <data>/store.lock        held (flock) by the process that has the store open; it has the process id
 //! <data>/store/            RocksDB
+//! <data>/store/REACHED     how much of the store is known to be on disk
+//! <data>/store/DAMAGED     exists while the store has a block that cannot be read
 //! <data>/store.creating/   a store that is not complete yet; removed at the next start
-//! <data>/store.damaged-N/  a store that was set aside
+//! <data>/store.damaged-N/  a store that was set aside; its file SET-ASIDE has the store id and the reason
+//! <data>/REVOKED           the newest list of revoked certificates of each CA; relays, agents and managers have it, too
+//! <data>/TABLES            the newest tables that the node has seen; new managers use them if the old ones are lost
 //! ```
 //!
 //! A store is made beside and renamed, so that a folder without RocksDB's own files is damage and never a fresh store.

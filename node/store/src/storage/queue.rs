@@ -2,6 +2,8 @@
 //!
 //! A sync costs about the same however much it writes. So what nobody waits for goes with something that is waited for, and where
 //! many wait, those who were just answered have a moment to ask again.
+//!
+//! That moment is as long as the last sync took, but at most 5 ms.
 
 use super::pace::Pace;
 use super::writer::{Report, Sink, State, WriteFailure};

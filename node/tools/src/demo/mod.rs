@@ -4,6 +4,9 @@
 //! with compare-and-set, `in_sync`; passengers who write notes, lazily. Under load all nodes are killed, the primary of
 //! most shards a moment after the others, and later the manager leader. At the end everything is read back: no reservation may be
 //! missing, and every acknowledged note has to be accounted for.
+//!
+//! That primary dies 0.3 s after the others, so it acknowledges notes that no other copy has. The audit compares the request logs, the
+//! objects and the writes that failovers cut off with the answers that the clients got.
 
 mod airports;
 mod args;

@@ -1,5 +1,8 @@
 //! A full copy at whoever takes it: what arrives is staged beside the live contents and switched in by one write. Until then the
 //! copy is at its old version.
+//!
+//! Nothing is taken from the live contents meanwhile. So the copy can become primary with them under the same conditions as before the
+//! transfer.
 
 use super::copy::LocalCopy;
 use super::generation::GenerationState;

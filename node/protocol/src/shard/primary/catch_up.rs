@@ -1,4 +1,14 @@
 //! Copies that subscribe: where their logs part from this one, and by what each of them catches up.
+//!
+//! A copy subscribes with the end of its log, the checksum there, and the first log position of each epoch. From these the primary finds
+//! the cut (`branch.rs`).
+//!
+//! | the two logs | the copy |
+//! |---|---|
+//! | the copy's log is a part of the primary's | gets the records after its end, or a delta |
+//! | the copy has records after the cut | undoes them, the last one first, and keeps them as orphans. Then it subscribes again |
+//! | the primary's log begins after the cut, or the checksums differ | undoes its records, too, and then gets a full copy |
+//! | the copy cannot undo its records, because an object is damaged | still keeps them as orphans, and gets a full copy |
 
 use super::delta::Offer;
 use super::joining::may_join_anew;

@@ -8,6 +8,10 @@
 //!
 //! The log of a copy that took a delta begins where the scan ended. If a candidate lacked something before that, it could be the next
 //! primary, and the copy could not undo what that one lacks. So a delta is only for when all candidates have the log up to there.
+//!
+//! A delta may have at most half the bytes of the records that it replaces. If a secondary lacks the log up to the end of the delta for a
+//! second, the copy gets records instead. A secondary that gets a delta is a joining copy until the delta is complete. In-sync copies never
+//! get deltas.
 
 use super::joining::too_far_behind;
 use super::log::Log;

@@ -3,6 +3,10 @@
 //! From before it is asked about, the copy counts like a secondary ([`Tracker::begin_to_complete`]): the log is kept for it, and nobody is
 //! told that every candidate has a record which this one lacks. So it does not matter when the managers hear of it, nor whether the row
 //! that says so ever comes here.
+//!
+//! A copy is complete when it has everything that the primary had on disk three pulses ago. Its log also has to go back to the end of every
+//! other secondary's log, because a failover could make it undo records from there on. If another secondary is further behind and makes no
+//! progress, that one becomes a joining copy.
 
 use super::tracker::{RECENT_INTERVALS, Tracker};
 use crate::shard::effect::{Ask, Context, Effect};

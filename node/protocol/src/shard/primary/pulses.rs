@@ -3,6 +3,8 @@
 //! It rests when nothing was logged and nobody asked how old a copy is for a while, and every copy has everything, answered the last
 //! pulse, and is all that its row lets it be: then a pulse only keeps the lease from the witnesses. The shards of a node take
 //! turns, so that thousands of them are no burst. One answer that fails to come, a record or a new row ends the rest.
+//!
+//! A pulse has both ends of the primary's log, the commit point, and the beacon. A copy that finds that it lacks records subscribes again.
 
 use super::tracker::Tracker;
 use crate::shard::effect::Context;

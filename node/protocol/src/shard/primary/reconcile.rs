@@ -1,8 +1,22 @@
 //! At the primary: what becomes of a record that a failover cut off. It is never executed again: it is applied as it was
 //! recorded where everything still is as it found it, else both sides are kept as a conflict.
 //!
-//! The questions and their order are in docs/replication.md. Each answer is a record of this log or names one,
-//! so that the same orphan submitted twice, by two copies or to two primaries comes to the same.
+//! The primary asks these questions in turn. The first one whose answer is yes decides.
+//!
+//! | question | if yes |
+//! |---|---|
+//! | Is the record in the primary's log? | nothing to do |
+//! | Is there a dedup entry under its id, with the same content and outcome? | nothing to do |
+//! | Is there another dedup entry under its id? | conflict, `outcome-conflict` |
+//! | Was the orphan a conflict, or discarded, before? | it is logged again as such |
+//! | May the request have run here, and its dedup entry have been forgotten since? | conflict, `may-have-run` |
+//! | Did the request fail, because of a condition or an operation? | its outcome is recorded again |
+//! | Are all objects that the request read, tested or wrote unchanged since then? | it is applied at a new log position, with its first outcome |
+//! | Is the record gone that would show whether an object has changed? | conflict, `cannot-be-told` |
+//! | Otherwise | conflict, `object-changed` |
+//!
+//! Each answer is a record of this log or names one, so that the same orphan submitted twice, by two copies or to two primaries comes
+//! to the same.
 //!
 //! # Why nothing runs twice
 //!

@@ -2,6 +2,8 @@
 //!
 //! A primary counts what it writes itself. Of the log that it found it looks at a few records, one at a time: where primaries change
 //! more often than a log grows old or large, nothing would ever go else.
+//!
+//! A record that cannot be read is passed over. So a damaged record that no copy needs does no harm, and goes when the log is trimmed.
 
 use crate::record::Record;
 use crate::shard::effect::Context;

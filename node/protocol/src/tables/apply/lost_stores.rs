@@ -1,4 +1,7 @@
 //! Stores that a person gives up, and takes back.
+//!
+//! A store that was declared lost gets no copies, and nothing waits for it. When it is taken back, it gives the other copies what they
+//! lack.
 
 use super::Changes;
 use crate::tables::answers::CommandResult;
