@@ -2,6 +2,7 @@
 
 #[path = "../live/asked.rs"]
 mod asked;
+mod budget;
 mod calls;
 mod calls_need;
 mod commands;
