@@ -14,7 +14,7 @@
 //! |---|---|
 //! | `cluster n1 n2` | machines with empty disks; the first is the primary of epoch 1 with a lease, the others follow |
 //! | `copies n1 n2` | only starts them. Both take `interval=MS`, `log-bytes=N` and `delta=N` (missing records from which a delta is considered) |
-//! | `row epoch=2 primary=n2 secondaries=n1 joining=n4` | a new row, told to all that run, to those of `to=n1,n2`, or `to=nobody`. Also `in-sync=n1,n2 min-in-sync=2`, `witnesses=n1`, `open-cuts=1.2:n1+n3`, `forced=2` (an epoch begun by a forced promotion), `primary=n1#1` (an earlier process) |
+//! | `row epoch=2 primary=n2 secondaries=n1 joining=n4` | a new row, told to all that run, to those of `to=n1,n2`, or `to=nobody`. Also `in-sync=n1,n2 min-in-sync=2`, `eligible=n3` (it left the set, and may be promoted), `witnesses=n1`, `open-cuts=1.2:n1+n3`, `forced=2` (an epoch begun by a forced promotion), `primary=n1#1` (an earlier process) |
 //! | `tell n1` | n1 hears of the newest row |
 //! | `lease n1 epoch=1 for=500`, `lease n1 none` | the managers' lease; without `for=` it does not end |
 //! | `beacons n1 n2 lease=1000`, `beacons n1` | these nodes' beacons ask for so many ms; or they make no progress and send none |

@@ -35,6 +35,7 @@ impl World {
             .transpose()?
             .unwrap_or_default();
         let members = words.nodes_option("in-sync")?;
+        let eligible = words.nodes_option("eligible")?;
         let witnesses = words.nodes_option("witnesses")?;
         let forced = words.number_option("forced")?.map(Epoch);
         let min: Option<u32> = words.number_option("min-in-sync")?;
@@ -76,6 +77,7 @@ impl World {
             listed: self.copies_of(&listed(&cuts))?.into_iter().collect(),
             secondaries: assignment.secondaries.iter().copied().collect(),
             in_sync: in_sync.clone(),
+            eligible: self.copies_of(&eligible)?.into_iter().collect(),
             witnesses: assignment.witnesses.clone(),
             forced,
             ..Row::default()
