@@ -214,6 +214,7 @@ stories! {
     a_member_with_a_hung_disk_leaves_the_set
     a_member_that_hears_nothing_leaves_the_set
     a_member_that_comes_back_is_not_left_behind
+    a_full_copy_asks_again_for_its_records
     a_shard_that_rests_keeps_its_members
     a_slower_copy_enters_while_others_write
     a_primary_that_cannot_serve_lets_its_witness_go

@@ -50,6 +50,11 @@ impl LocalCopy {
         }
     }
 
+    /// The end of the log that records are appended to. The old contents beside a staged one may go further.
+    pub fn received(&self) -> LogPosition {
+        self.staged.as_ref().unwrap_or(&self.live).position
+    }
+
     /// Whether chunks are staged that have to be complete before records can follow.
     pub fn awaits_chunks(&self) -> bool {
         let staging = self.meta.staging.as_ref();

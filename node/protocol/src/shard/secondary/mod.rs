@@ -350,7 +350,7 @@ impl Secondary {
         let primary = subscription.primary();
         let streams = subscription.phase() == Phase::Streaming;
         // A primary forgets the stream of a copy that a row left out, though the copy may never hear of that row.
-        let missing = (pulse.position > local.position() && local.is_at_rest())
+        let missing = (pulse.position > local.received() && local.is_at_rest())
             || pulse.stream != subscription.stream();
         let missing = missing && subscription.is_stalled(local.interval(), context.now);
         if !streams || missing || local.is_staging() {
