@@ -240,7 +240,7 @@ impl Replica {
             return Ok(());
         }
         self.become_idle(out);
-        self.local.prepare_in_sync(context)?;
+        self.local.prepare_to_follow(context)?;
         self.local.drop_stale_staging(context, epoch, out)?;
         let secondary = Secondary::new(&mut self.local, context, primary, epoch, out);
         self.role = Role::Secondary(Box::new(secondary));

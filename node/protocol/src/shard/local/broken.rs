@@ -6,6 +6,7 @@
 //! it joining when it has nothing that others lack and a sound primary is there, and then it begins anew.
 
 use super::copy::{AssignedRole, LocalCopy, storage_failure};
+use crate::shard::effect::Context;
 use crate::store::{Meta, Saved, StoreError};
 use crate::time::Instant;
 use understudy_proto::LogPosition;
@@ -60,9 +61,22 @@ impl LocalCopy {
         self.assignment().is_some_and(joins)
     }
 
-    /// Whether it begins anew with a full copy: the managers gave its contents up.
+    /// Whether it begins anew with a full copy: the managers gave its contents up, or it can take no record with them.
     pub fn begins_anew(&self) -> bool {
-        self.is_damaged() && self.meta.staging.is_none() && self.joins()
+        let is_given_up = self.joins() || self.live.lacks_uncommitted();
+        self.is_damaged() && self.meta.staging.is_none() && is_given_up
+    }
+
+    /// in_sync: one that broke, and still cannot read what comes after its commit point, follows without that. It can neither commit nor
+    /// undo these records, so it saves them like any damaged tail, and begins anew.
+    pub fn prepare_to_follow(&mut self, context: &Context<'_>) -> Result<(), StoreError> {
+        match self.prepare_in_sync(context) {
+            Err(StoreError::Corrupt(_)) if self.is_damaged() => {
+                self.damage.keeps_tail();
+                Ok(())
+            }
+            prepared => prepared,
+        }
     }
 
     /// Whether a failover may choose it. A damaged copy is better than none.

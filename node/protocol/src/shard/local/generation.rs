@@ -165,6 +165,12 @@ impl GenerationState {
         }
     }
 
+    /// in_sync: whether records after the commit point are not in memory.
+    pub fn lacks_uncommitted(&self) -> bool {
+        let applied = self.applied.unwrap_or(self.position).version.0;
+        applied + (self.uncommitted.len() as u64) < self.position.version.0
+    }
+
     /// After a start: reads what was not committed when the process ended.
     pub fn load_uncommitted(
         &mut self,

@@ -188,6 +188,7 @@ impl LocalCopy {
             // What is kept under the number 0 is no request's.
             if id.sequence.0 == 0
                 || entry.pair <= after
+                || !self.may_be_told_of(entry.pair)
                 || self.saved(context, entry.pair)?.is_some()
             {
                 continue;
