@@ -21,6 +21,9 @@
 //! 4. A copy that leaves stays a candidate only where the set is too small for anything to be committed until it is forgotten.
 //! 5. A promotion takes a sealed candidate, and makes the sealed members the new set. They promised the new epoch, so the old primary
 //!    commits nothing beyond what they have; and nothing of an earlier epoch is committed anew but together with the new epoch start.
+//! 6. A candidate gives up nothing that was committed. It undoes only what its primary lacks. A full copy takes the place of its contents
+//!    only when the new log has the primary's epoch start, and what the primary had committed when it read the last chunk. Meanwhile the
+//!    copy acknowledges nothing, so nothing more is committed while it is a candidate.
 
 use super::i5_fold::fold;
 use super::{Branches, Checked, CopyShadow, Row, Violation};

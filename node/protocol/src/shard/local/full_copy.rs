@@ -93,6 +93,11 @@ impl LocalCopy {
         if staging.progress != CopyProgress::Records || reached < staging.consistent_at {
             return Vec::new();
         }
+        // in_sync: the old contents may be a candidate's, and have more that was committed than a new primary knows of. All of that lies before
+        // its epoch start.
+        if state.applied.is_some() && state.position.epoch < self.meta.promise {
+            return Vec::new();
+        }
         let old = self.meta.live.generation;
         self.meta.live = staging.contents.clone();
         self.meta.staging = None;
