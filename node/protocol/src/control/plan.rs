@@ -221,8 +221,10 @@ impl Leader {
             here && report(*copy).is_some_and(|r| r.damaged)
         };
         let primary = report(row.primary?.copy())?;
-        let serves = !primary.damaged && primary.followed == row.epoch;
-        let may = serves && !row.joining.iter().any(&damaged);
+        // in_sync: it follows its epoch only once the start is committed, which may wait for this very copy.
+        let has_begun =
+            primary.followed == row.epoch || (row.is_in_sync() && primary.last.epoch == row.epoch);
+        let may = !primary.damaged && has_begun && !row.joining.iter().any(&damaged);
         let given = |copy: &CopyId| {
             let report = report(*copy);
             report.is_some_and(|report| has_given_all(report, row, *copy))

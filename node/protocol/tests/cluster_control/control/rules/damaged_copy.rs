@@ -170,3 +170,40 @@ fn a_damaged_copy_that_stays_out_of_the_set_begins_anew() {
     assert!(harness.entry(IN_SYNC).joining.contains(&damaged));
     assert_eq!(harness.entry(IN_SYNC).epoch, Epoch(1));
 }
+
+/// A primary follows its own epoch only once the start is committed, and nothing is committed before the damaged copy is replaced.
+#[test]
+fn a_damaged_copy_begins_anew_beside_a_primary_that_has_committed_nothing_yet() {
+    let mut harness = LeaderHarness::with_in_sync();
+    let (primary, others) = (harness.primary(IN_SYNC), harness.others(IN_SYNC));
+    let [away, damaged] = [others[0], others[1]].map(|n| harness.process(n).copy());
+    harness.leaves_the_set(away);
+    harness.leaves_the_set(damaged);
+    harness.register(primary);
+    let alive = [primary, damaged.node.0];
+    harness.pass(100, &alive);
+    harness.seal(primary, IN_SYNC, LogPosition::new(1, 3));
+    harness.pass(200, &alive);
+    assert_eq!(harness.entry(IN_SYNC).epoch, Epoch(2));
+    harness.tells_of(IN_SYNC, damaged.node.0, true, Epoch(2), 0);
+    let joins_after = |harness: &mut LeaderHarness, last: LogPosition| {
+        let mut request = harness.heartbeat(primary);
+        request.reports = vec![CopyReport {
+            shard: IN_SYNC,
+            present: true,
+            last,
+            promised: last.epoch,
+            followed: Epoch::ZERO,
+            orphans: 0,
+            damaged: false,
+        }];
+        harness.send(request);
+        harness.pass(6_000, &alive);
+        harness.entry(IN_SYNC).joining.contains(&damaged)
+    };
+    assert!(
+        !joins_after(&mut harness, LogPosition::new(1, 3)),
+        "it has not begun its epoch"
+    );
+    assert!(joins_after(&mut harness, LogPosition::new(2, 4)));
+}
