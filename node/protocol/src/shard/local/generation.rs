@@ -246,7 +246,11 @@ impl GenerationState {
             return Ok(true);
         };
         for change in record.changes().iter().filter(|change| change.is_write()) {
-            let before = self.newest(shard, stored, &change.key)?;
+            // As the commit does: what the record replaces whole need not be readable.
+            let before = match record.found(change) {
+                Some(before) => before,
+                None => self.newest(shard, stored, &change.key)?,
+            };
             let Ok(after) = change.apply(before, record.pair, request) else {
                 return Ok(false);
             };
