@@ -219,6 +219,7 @@ stories! {
     a_full_copy_takes_nothing_committed_from_a_candidate
     a_damaged_copy_begins_anew_before_anything_commits
     a_new_primary_needs_no_object_that_its_log_replaces
+    a_late_seal_silences_no_witness
     a_shard_that_rests_keeps_its_members
     a_slower_copy_enters_while_others_write
     a_primary_that_cannot_serve_lets_its_witness_go

@@ -275,7 +275,7 @@ impl Replica {
             }
             // It was no witness of a lease that may still hold: its own epoch began when all earlier ones were over.
             (Role::Primary(_), ..) | (_, _, None) => true,
-            (_, _, Some(longest)) => self.local.may_be_sealed(context.now, longest),
+            (_, _, Some(longest)) => self.local.may_be_sealed(epoch, context.now, longest),
         };
         if may {
             self.promise(context.now, caller, epoch, out);

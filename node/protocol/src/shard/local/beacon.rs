@@ -52,8 +52,8 @@ impl LocalCopy {
         });
     }
 
-    /// Whether the copy, which is no primary, lets itself be sealed. `longest`: the longest lease that a beacon ever asked for.
-    pub fn may_be_sealed(&mut self, now: Instant, longest: Duration) -> bool {
-        self.witness.may_be_sealed(longest, now)
+    /// Whether the copy, which is no primary, lets itself be sealed for that epoch. `longest`: the longest lease that a beacon ever asked for.
+    pub fn may_be_sealed(&mut self, epoch: Epoch, now: Instant, longest: Duration) -> bool {
+        self.witness.may_be_sealed(epoch, longest, now)
     }
 }

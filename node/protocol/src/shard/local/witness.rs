@@ -56,11 +56,11 @@ impl Witness {
         })
     }
 
-    /// Whether it lets itself be sealed. `longest`: the longest lease that a beacon ever asked for.
-    pub fn may_be_sealed(&mut self, longest: Duration, now: Instant) -> bool {
+    /// Whether it lets itself be sealed for that epoch. `longest`: the longest lease that a beacon ever asked for.
+    pub fn may_be_sealed(&mut self, epoch: Epoch, longest: Duration, now: Instant) -> bool {
         let over = self.grace_is_over(longest, now);
         if !over {
-            self.fall_silent(now);
+            self.fall_silent(epoch, now);
         }
         over
     }
@@ -83,9 +83,10 @@ impl Witness {
     }
 
     /// The managers ask, and for one lease the primary said that it has none: it gets no more answers, so that the grace of
-    /// the last one ends.
-    fn fall_silent(&mut self, now: Instant) {
+    /// the last one ends. A seal for the primary's own epoch is late: no failover follows it that would end the silence.
+    fn fall_silent(&mut self, sealed_for: Epoch, now: Instant) {
         if let Some((epoch, since, lease)) = self.leaseless
+            && epoch < sealed_for
             && now.since(since) >= lease
         {
             self.silent_in = Some(epoch);
