@@ -173,8 +173,14 @@ impl Leader {
         let living = living.filter(|copy| !failover.is_passed_over(*copy, turn.now));
         let living = living.filter_map(|copy| Some((copy, failover.sealed(copy)?)));
         let living = living.filter(|(copy, _)| self.is_reachable(turn, *copy));
-        let living: BTreeMap<CopyId, LogPosition> = living.collect();
-        let (copy, last) = self.best(turn, failover, row, &living)?;
+        let mut living: BTreeMap<CopyId, LogPosition> = living.collect();
+        // in_sync: what a damaged copy has beyond a sound one was never acknowledged. It counts as not sealed.
+        let sound = living.iter().filter(|(c, _)| self.is_sound(shard, **c));
+        let sound = sound.map(|(_, last)| *last).max();
+        if let Some(sound) = sound.filter(|_| row.is_in_sync()) {
+            living.retain(|_, last| *last <= sound);
+        }
+        let (copy, last) = self.best(turn, shard, failover, row, &living)?;
         let promoted = turn.tables.process_of(copy)?;
         let mut sealed: BTreeSet<CopyId> = living.into_keys().collect();
         if row.forcing().is_some() {
@@ -218,10 +224,17 @@ impl Leader {
             && self.liveness(turn, copy.node) != Liveness::Down
     }
 
-    /// The most advanced; ties: who was prepared for it, who stays, the site, the load, the order of succession.
+    /// Whether it told of no damage.
+    fn is_sound(&self, shard: ShardId, copy: CopyId) -> bool {
+        let report = self.nodes.report(shard, copy);
+        report.is_none_or(|report| !report.damaged)
+    }
+
+    /// The most advanced; ties: who is sound, who was prepared for it, who stays, the site, the load, the order of succession.
     fn best(
         &self,
         turn: &Turn,
+        shard: ShardId,
         failover: &Failover,
         row: &ShardRow,
         sealed: &BTreeMap<CopyId, LogPosition>,
@@ -232,6 +245,7 @@ impl Leader {
             let site = node.map_or("", |n| n.site.as_str());
             let was_here = usize::from(copy == failover.primary().copy());
             (
+                self.is_sound(shard, copy),
                 failover.preferred() == Some(copy),
                 !self.is_emptying(turn.tables, copy.node),
                 Reverse(namespace.settings.site_rank(site)),

@@ -207,3 +207,23 @@ fn a_damaged_copy_begins_anew_beside_a_primary_that_has_committed_nothing_yet() 
     );
     assert!(joins_after(&mut harness, LogPosition::new(2, 4)));
 }
+
+/// The set needed it for long, so it offers itself at once when the primary restarts. What it has beyond that one was never acknowledged.
+#[test]
+fn a_sound_copy_is_promoted_before_a_damaged_one() {
+    for (damaged, version) in [(0, 5), (1, 5), (0, 6)] {
+        let mut harness = LeaderHarness::with_in_sync();
+        let (primary, others) = (harness.primary(IN_SYNC), harness.others(IN_SYNC));
+        let (damaged, away) = (others[damaged], others[1 - damaged]);
+        harness.leaves_the_set(harness.process(away).copy());
+        harness.tells_of(IN_SYNC, primary, false, Epoch(1), 0);
+        harness.tells_of(IN_SYNC, damaged, true, Epoch(1), 0);
+        harness.pass(6_000, &[primary, damaged]);
+        harness.register(primary);
+        harness.pass(100, &[primary, damaged]);
+        harness.seal(damaged, IN_SYNC, LogPosition::new(1, version));
+        harness.seal(primary, IN_SYNC, LogPosition::new(1, 5));
+        assert_eq!(harness.entry(IN_SYNC).epoch, Epoch(2));
+        assert_eq!(harness.primary(IN_SYNC), primary, "beside 1.{version}");
+    }
+}
