@@ -80,7 +80,6 @@ impl World {
             eligible: self.copies_of(&eligible)?.into_iter().collect(),
             witnesses: assignment.witnesses.clone(),
             forced,
-            ..Row::default()
         };
         let changed = self.invariants.on_row(SHARD, row);
         self.check(changed);
