@@ -5,6 +5,9 @@
 //! it, and may lead the others. The old primary is sealed like in every failover, but it is not a candidate for a while: what it has beyond
 //! the others was never acknowledged.
 //!
+//! If a sound candidate stays out of the set, the primary does not reach it. Then copies that are damaged or still join count as well,
+//! for another primary would complete them. Else they do not: this one may be at it, and a failover would begin their full copies anew.
+//!
 //! Nobody can tell from here whether the others reach each other. So the wait doubles with each attempt.
 
 use super::leader::Leader;
@@ -101,12 +104,17 @@ impl Leader {
             let is_usable = self.is_usable(turn, copy.node);
             is_usable && report.is_some_and(|report| !report.damaged)
         };
-        let others = row.full_copies().filter(|copy| *copy != primary);
-        let others: Vec<CopyId> = others.filter(is_sound).collect();
-        let somebody_may_lead = row.candidates().any(|copy| others.contains(&copy));
-        somebody_may_lead
-            && row
-                .min_in_sync
-                .is_some_and(|min| others.len() >= min as usize)
+        let others = || row.copies().filter(|copy| *copy != primary);
+        let leaders = row.candidates().filter(|it| *it != primary && is_sound(it));
+        let leaders: Vec<CopyId> = leaders.collect();
+        let able = if leaders.iter().any(|copy| !row.in_sync.contains(copy)) {
+            let stays = |copy: &CopyId| !row.leaving.contains(copy);
+            let is_usable = |copy: &CopyId| self.is_usable(turn, copy.node);
+            others().filter(stays).filter(is_usable).count()
+        } else {
+            let is_complete = |copy: &CopyId| row.is_secondary(*copy);
+            others().filter(is_complete).filter(is_sound).count()
+        };
+        !leaders.is_empty() && row.min_in_sync.is_some_and(|min| able >= min as usize)
     }
 }

@@ -86,6 +86,26 @@ fn nobody_takes_over_where_that_would_not_help() {
 }
 
 #[test]
+fn somebody_takes_over_who_has_to_mend_the_third_copy_first() {
+    let (mut harness, isolated) = LeaderHarness::with_an_isolated_primary();
+    let (damaged, sound) = (harness.others(S3)[0], harness.others(S3)[1]);
+    let mut request = harness.heartbeat(damaged);
+    request.reports = vec![CopyReport {
+        shard: S3,
+        present: true,
+        last: LogPosition::ZERO,
+        promised: Epoch(1),
+        followed: Epoch(1),
+        orphans: 0,
+        damaged: true,
+    }];
+    harness.send(request);
+    harness.pass(5_200, &[1, 2, 3]);
+    harness.all_promise(isolated);
+    assert_eq!(harness.primary(S3), sound);
+}
+
+#[test]
 fn it_is_tried_ever_more_rarely() {
     let (mut harness, first) = LeaderHarness::with_an_isolated_primary();
     harness.pass(5_200, &[1, 2, 3]);
