@@ -2,8 +2,8 @@
 //!
 //! What it still waits for is one list, which people are shown and by which the leader goes.
 //!
-//! Of copies with equally long logs the leader prefers, in this order: the target of a hand-over, a node that is not being drained, the
-//! preferred site, and the node with the fewest primaries for its capacity.
+//! Of copies with equally long logs the leader prefers, in this order: a sound copy, the target of a hand-over, a node that is not being
+//! drained, the preferred site, and the node with the fewest primaries for its capacity.
 
 use super::failover::{Failover, PromiseAnswer};
 use super::leader::Leader;
