@@ -10,7 +10,7 @@ use super::world::World;
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 use understudy_forecast::queue::Queue;
-use understudy_proto::{CopyId, LogPosition, NodeId, ShardId};
+use understudy_proto::{CopyId, LogPosition, NodeId, RequestId, ShardId};
 use understudy_protocol::invariants::{Checked, Invariants, Violation};
 use understudy_protocol::policy::{ConflictPolicy, ReplicationFormat};
 use understudy_protocol::record::conflict::{Conflict, Shown, is_reserved, parse_conflict_key};
@@ -65,6 +65,10 @@ pub struct Env {
     pub releases: Option<Releases>,
     /// The shard that has subscribers.
     pub distribution: Option<ShardId>,
+    /// The node that reaches the former managers in place of the others.
+    pub asks_former: Option<usize>,
+    /// The last id that was given to a caller who has none of his own.
+    pub gateway: Option<RequestId>,
 }
 
 /// A conflict with the objects that it is about, as they were when it was found.
@@ -106,6 +110,8 @@ impl Env {
             sites: Sites::draw(seed),
             releases: Releases::draw(seed),
             distribution: None,
+            asks_former: None,
+            gateway: None,
         }
     }
 

@@ -22,6 +22,7 @@ use understudy_protocol::shard::effect::WriteAnswer;
 use understudy_protocol::shard::message::Message;
 use understudy_protocol::shard::subscriber_call::{SubscriberReply, SubscriberRequest};
 use understudy_protocol::shard::{Freshness, ReadLevel};
+use understudy_protocol::tables::recovery::TablesVersion;
 use understudy_protocol::tables::{Answer as TablesAnswer, Command, LaunchId, Refusal, ShardRow};
 
 /// One event of the queue.
@@ -53,6 +54,7 @@ pub enum Event {
         manager: usize,
         run: u64,
     },
+    FormerTick,
     Client {
         client: usize,
         wake: Wake,
@@ -135,7 +137,7 @@ pub enum Packet {
     /// What changed after one revision, up to another.
     Rows {
         after: Revision,
-        revision: Revision,
+        version: TablesVersion,
         rows: Vec<(ShardId, ShardRow)>,
         /// All clients whose sessions have ended, as of that revision.
         ended: BTreeSet<ClientId>,
@@ -279,10 +281,10 @@ impl Packet {
             Packet::Fetch { after } => format!("fetch after {after}"),
             Packet::Rows {
                 after,
-                revision,
+                version,
                 rows,
                 ..
-            } => format!("{} rows after {after} at {revision}", rows.len()),
+            } => format!("{} rows after {after} at {version}", rows.len()),
             Packet::Execute {
                 call,
                 shard,

@@ -174,6 +174,7 @@ impl Simulation {
         self.strike(away_us, FaultKind::IsolateNode { node });
         self.run_until(self.env.now_us() + away_us - 1_000_000);
         self.gives_up(copy);
+        self.run_until(self.env.now_us() + 1_000_000 + 2 * RUNS_US);
         let later = self.env.world.cluster.later();
         self.managers.command(later, &mut self.env);
     }

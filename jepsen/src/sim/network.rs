@@ -11,6 +11,8 @@ use std::fmt;
 pub enum Endpoint {
     Node(usize),
     Manager(usize),
+    /// A manager from before a recovery, at the address of that one.
+    Former(usize),
     Client(usize),
     /// Of a distribution.
     Subscriber(usize),
@@ -21,7 +23,10 @@ pub enum Endpoint {
 impl Endpoint {
     /// Whether it is no server of the cluster.
     pub fn is_client(self) -> bool {
-        !matches!(self, Endpoint::Node(_) | Endpoint::Manager(_))
+        !matches!(
+            self,
+            Endpoint::Node(_) | Endpoint::Manager(_) | Endpoint::Former(_)
+        )
     }
 }
 
@@ -30,6 +35,7 @@ impl fmt::Display for Endpoint {
         match self {
             Endpoint::Node(number) => write!(f, "n{}", number + 1),
             Endpoint::Manager(number) => write!(f, "m{}", number + 1),
+            Endpoint::Former(number) => write!(f, "f{}", number + 1),
             Endpoint::Client(number) => write!(f, "c{}", number + 1),
             Endpoint::Subscriber(number) => write!(f, "u{}", number + 1),
             Endpoint::Publisher(number) => write!(f, "p{}", number + 1),

@@ -1,6 +1,7 @@
 //! Running seeds: one, many in threads, each twice. A panic in the code under test ends its seed, not the run.
 
 use super::history::History;
+use super::world::World;
 use super::{Future, SeedReport, SeedResult, Simulation, Statistics, TraceMode};
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -53,7 +54,7 @@ const SEEDS_PER_CONSENT: u64 = 2;
 
 /// Which seeds, and how.
 #[derive(Clone, Copy, Debug)]
-pub struct Options {
+pub struct Options<'a> {
     pub start: u64,
     /// No end: until the time is up.
     pub count: Option<u64>,
@@ -65,6 +66,8 @@ pub struct Options {
     pub keep_going: bool,
     /// How many other futures a clean seed gets that came near to a loss.
     pub futures: u64,
+    /// Worlds are passed over whose description lacks one of these.
+    pub only: &'a [String],
 }
 
 /// What came of many seeds.
@@ -161,6 +164,9 @@ pub fn run_many(options: Options) -> Summary {
             let past = |count| number >= options.start + count;
             if future.is_none() && options.count.is_some_and(past) {
                 return;
+            }
+            if !World::draw(number).mentions(options.only) {
+                continue;
             }
             let report = run_once_or_twice(number, future, options);
             let clean = report.result == SeedResult::Clean;

@@ -3,6 +3,7 @@
 use super::sites::Sites;
 use crate::dice::{Dice, Purpose};
 use understudy_protocol::policy::{ConflictPolicy, DedupRetention, ReplicationFormat};
+use understudy_protocol::shard::Steps;
 use understudy_protocol::tables::{Command, NamespaceSettings, ReplicationMode, SettingsChange};
 use understudy_protocol::time::Duration;
 
@@ -30,6 +31,7 @@ pub struct Cluster {
     /// Logs are kept for so many bytes, and for so long.
     pub log_bytes: u64,
     pub log_age: Duration,
+    pub steps: Steps,
 }
 
 /// The namespace that is made again.
@@ -92,6 +94,7 @@ impl Cluster {
             keep,
             log_bytes: LOG_BYTES,
             log_age: LOG_AGE,
+            steps: Steps::default(),
         };
         (cluster, faults_us)
     }
@@ -115,6 +118,18 @@ impl Cluster {
         }
         self.log_bytes = *dice.pick(&[200, 1_000, LOG_BYTES, 100_000]);
         self.log_age = *dice.pick(&[LOG_AGE, Duration::from_millis(60_000)]);
+        self.steps = Steps {
+            trim_bytes: *dice.pick(&[1, 500]),
+            chunk_bytes: *dice.pick(&[100, 1_000, Steps::default().chunk_bytes]),
+        };
+    }
+
+    /// Two shards of one mode with tiny logs, and the usual timing: what breaks is mended within seconds, and then something else can.
+    pub fn make_dense(&mut self) {
+        (self.shards, self.log_bytes) = (2, self.log_bytes.min(1_000));
+        self.in_sync[1] = self.in_sync[0];
+        (self.interval, self.lease) = (Duration::from_millis(100), None);
+        self.election_timeout_max = Duration::from_millis(300);
     }
 
     /// What a person would do first.

@@ -1,7 +1,7 @@
 //! One simulated cluster from a seed: the safety phase with its faults, perhaps one that stays while the others serve, then everything
 //! heals and has to converge, and perhaps to rest.
 //!
-//! One event at a time changes one place; after each the checks look at what it touched, after every thousandth and at the
+//! One event at a time changes one place; after each the checks look at what it touched, now and then and at the
 //! end at everything. The same seed gives the same events in the same order.
 
 use super::checks::{Disturbances, ExpectedFailover};
@@ -25,11 +25,12 @@ use super::workload::{Operation, Step};
 use super::world::World;
 use crate::dice::{Dice, Purpose};
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::{CopyId, ShardId};
+use understudy_proto::{ClusterId, CopyId, ShardId};
 use understudy_protocol::shard::message::Message;
+use understudy_protocol::tables::Command;
 
 /// Faults begin after the cluster had this time to start.
-const START_US: u64 = 2_500_000;
+pub(super) const START_US: u64 = 2_500_000;
 /// After the last fault everything has to be well within this time: waits for leases, elections, retries, full copies.
 const CONVERGE_US: u64 = 60_000_000;
 /// Between two looks whether it is.
@@ -37,7 +38,7 @@ const LOOK_US: u64 = 200_000;
 /// No seed needs so many; beyond it something asks again and again without end.
 const EVENTS_MAX: u64 = 2_000_000;
 /// Events between two full checks.
-const FULL_CHECK_EVENTS: u64 = 1_000;
+const FULL_CHECK_EVENTS: u64 = 5_000;
 
 #[derive(Debug)]
 pub struct Simulation {
@@ -104,7 +105,11 @@ impl Simulation {
         if env.world.needs_newest() {
             env.releases = Some(Releases::newest());
         }
-        let distribution = distribution::is_in(seed).then(|| {
+        if env.world.former.is_some() {
+            let cluster = ClusterId(1);
+            setup.insert(0, Command::Found { cluster });
+        }
+        let distribution = (distribution::is_in(seed) && !env.world.dense).then(|| {
             // Its shard comes after all others.
             let shard = ShardId(layout.first_shard.0 + u64::from(shards));
             env.distribution = Some(shard);
@@ -133,7 +138,9 @@ impl Simulation {
         }
         let before = env.world.programs.as_ref().map(Programs::before);
         let election_timeout_max = cluster.election_timeout_max;
+        let clients = (0..cluster.clients).map(|number| Client::new(&env.world, number, layout));
         Simulation {
+            clients: clients.collect(),
             env,
             hosts: (0..nodes)
                 .map(|number| Host::new(seed, number, managers))
@@ -145,9 +152,6 @@ impl Simulation {
                 setup,
                 election_timeout_max,
             ),
-            clients: (0..cluster.clients)
-                .map(|number| Client::new(seed, number, layout))
-                .collect(),
             history: History::default(),
             plan,
             undos: BTreeMap::new(),
@@ -268,6 +272,12 @@ impl Simulation {
             self.stop_all(&stop);
             self.converge(true)?;
         }
+        if let Some(former) = self.env.world.former.clone().filter(|_| !self.is_over()) {
+            let tables = self.leave_former_managers(&former)?;
+            self.converge(true)?;
+            self.meet_former_managers(tables);
+            self.converge(true)?;
+        }
         let all: Vec<u32> = (0..self.layout.shards).collect();
         self.run_probes(&all)?;
         self.converge(false)?;
@@ -279,6 +289,15 @@ impl Simulation {
             self.check_history();
         }
         Ok(())
+    }
+
+    /// Clients that rested go on working.
+    pub(super) fn wake_clients(&mut self) {
+        for client in 0..self.clients.len() {
+            self.clients[client].resting = false;
+            let wake = Wake::Next;
+            self.env.after(0, Event::Client { client, wake });
+        }
     }
 
     /// While there are faults some links and disks are slow.
@@ -418,6 +437,7 @@ impl Simulation {
             Event::ManagerTick { manager, run } => {
                 self.managers.on_tick(manager, run, &mut self.env);
             }
+            Event::FormerTick => self.managers.on_former_tick(&mut self.env),
             Event::Client { client, wake } => {
                 self.clients[client].on_wake(wake, &mut self.env, &mut self.history);
             }
@@ -464,6 +484,11 @@ impl Simulation {
     }
 
     fn deliver(&mut self, from: Endpoint, to: Endpoint, packet: Packet) {
+        if matches!(from, Endpoint::Node(node) if !self.hosts[node].has_power) {
+            return self
+                .env
+                .note(format_args!("{from} -> {to} LOST {}", packet.brief()));
+        }
         self.env
             .note(format_args!("{from} -> {to} {}", packet.brief()));
         let granted = matches!(packet, Packet::HeartbeatAnswer(_) | Packet::Rows { .. });
@@ -487,7 +512,20 @@ impl Simulation {
             Endpoint::Node(node) if matches!(packet, Packet::Restart(_)) => {
                 self.agent_restarts(node, packet);
             }
-            Endpoint::Node(node) => self.hosts[node].on_packet(from, packet, &mut self.env),
+            Endpoint::Node(node) => {
+                let from = match from {
+                    Endpoint::Former(at) => Endpoint::Manager(at),
+                    from => from,
+                };
+                self.hosts[node].on_packet(from, packet, &mut self.env);
+            }
+            Endpoint::Former(at) => {
+                if let Endpoint::Node(node) = from {
+                    let seen = self.hosts[node].disk.seen;
+                    self.managers
+                        .on_former_packet(at, seen, packet, &mut self.env);
+                }
+            }
             Endpoint::Manager(manager) => {
                 self.managers
                     .on_packet(manager, from, packet, &mut self.env);

@@ -33,9 +33,7 @@ impl StopAll {
 
 impl Simulation {
     pub(super) fn stop_all(&mut self, stop: &StopAll) {
-        self.clients
-            .iter_mut()
-            .for_each(|client| client.resting = false);
+        self.wake_clients();
         self.run_until(self.env.now_us() + WORK_US);
         self.env.note(format_args!("EVERYTHING STOPS"));
         self.disturbances.everything(self.env.now_us());

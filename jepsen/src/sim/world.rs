@@ -1,7 +1,8 @@
 //! What can happen in one run: drawn from its seed before anything runs, and printed first by `replay`.
 //!
 //! Half of the worlds are *plain*: a cluster of usual size and many kinds of faults. In the others each situation below is switched on
-//! by itself, and then with extreme values: few things that happen again and again lead further than all of them once.
+//! by itself, and then with extreme values: few things that happen again and again lead further than all of them once. Half of these
+//! are *dense*: everything happens to two shards, and faults follow what just happened, so that several meet in one copy.
 //!
 //! A new situation is a field of [`World`] that says what it means, a line in [`World::draw`] with dice of its own, so that all others
 //! stay as they are, and the place where the run looks at it.
@@ -9,6 +10,7 @@
 use super::faults::{FaultMix, FollowUps};
 use super::lasting::{Brokenness, Lasting};
 use super::programs::Programs;
+use super::recovery::FormerManagers;
 use super::rest::Rest;
 use super::setup::Cluster;
 use super::stop::StopAll;
@@ -17,6 +19,8 @@ use std::fmt;
 
 /// So many worlds of a thousand are plain.
 const PLAIN_PERMILLE: u32 = 500;
+/// So many of the others are dense.
+const DENSE_PERMILLE: u32 = 500;
 /// How often a situation is switched on in the others: in some worlds there are few, in some many.
 const SITUATION_PERMILLE: [u32; 2] = [120, 400];
 
@@ -43,6 +47,14 @@ pub struct World {
     pub made_again: u32,
     /// When all has healed everything is stopped, and started again.
     pub stop: Option<StopAll>,
+    /// When all has healed there are two groups of managers.
+    pub former: Option<FormerManagers>,
+    /// A node numbers the writes of all clients but the first as those of one.
+    pub gateway: bool,
+    /// Some clients only read, and allow for hardly any staleness.
+    pub fresh_readers: bool,
+    /// Everything happens to two shards.
+    pub dense: bool,
     /// At the end nobody does anything for long, and everything has to stay as it is.
     pub rest: Option<Rest>,
 }
@@ -69,6 +81,9 @@ enum Part {
     MadeAgain,
     Stop,
     Rest,
+    Former,
+    Gateway,
+    FreshReaders,
 }
 
 impl World {
@@ -77,7 +92,16 @@ impl World {
         let mut first = dice(Part::Plain);
         let plain = first.permille(PLAIN_PERMILLE);
         let share = *first.pick(&SITUATION_PERMILLE);
+        let dense = first.permille(DENSE_PERMILLE) && !plain;
         let on = |part: Part| {
+            let share = match part {
+                _ if !dense => share,
+                Part::Cluster | Part::FollowUps => 1_000,
+                Part::Faults | Part::FreshReaders | Part::Lasting => 300,
+                Part::SlowLinks | Part::SlowDisks | Part::Gateway => 200,
+                // The others would only take time.
+                _ => 0,
+            };
             let mut dice = dice(part);
             let on = dice.permille(share) && !plain;
             on.then_some(dice)
@@ -87,11 +111,21 @@ impl World {
             cluster.go_to_extremes(&mut dice);
             faults_us = *dice.pick(&[3_000_000, 8_000_000, 8_000_000, 20_000_000]);
         }
+        if dense {
+            cluster.make_dense();
+            faults_us = 15_000_000;
+        }
+        let planned = if dense {
+            FaultMix::NONE
+        } else {
+            FaultMix::Usual
+        };
+        let spare = cluster.min_in_sync > 1;
         let nodes = cluster.nodes;
         World {
             seed,
             faults_us,
-            faults: on(Part::Faults).map_or(FaultMix::Usual, |mut dice| FaultMix::draw(&mut dice)),
+            faults: on(Part::Faults).map_or(planned, |mut dice| FaultMix::draw(&mut dice)),
             slow_links: on(Part::SlowLinks)
                 .map_or_else(Vec::new, |mut dice| slow_links(&mut dice, nodes)),
             slow_disks: on(Part::SlowDisks)
@@ -101,18 +135,26 @@ impl World {
             programs: on(Part::Programs).map(|mut dice| Programs::draw(&mut dice)),
             made_again: on(Part::MadeAgain).map_or(0, |mut dice| dice.between(1, 4) as u32),
             stop: on(Part::Stop).map(|mut dice| StopAll::draw(&mut dice)),
+            former: on(Part::Former).map(|mut dice| FormerManagers::draw(&mut dice, nodes, spare)),
+            gateway: on(Part::Gateway).is_some(),
+            fresh_readers: on(Part::FreshReaders).is_some(),
+            dense,
             rest: on(Part::Rest).map(|mut dice| Rest::draw(&mut dice)),
             cluster,
         }
     }
-}
 
-impl World {
+    /// Whether its description has all of these words.
+    pub fn mentions(&self, words: &[String]) -> bool {
+        words.iter().all(|word| self.to_string().contains(word))
+    }
+
     /// Whether a situation is about rules that members of the first release do not have.
     pub fn needs_newest(&self) -> bool {
         let given_up = |lasting: &Lasting| lasting.how == Brokenness::GivenUp;
         let given_up = self.lasting.as_ref().is_some_and(given_up);
-        given_up || self.faults.gives_up() || self.programs.is_some() || self.made_again > 0
+        let people = given_up || self.faults.gives_up() || self.former.is_some();
+        people || self.dense || self.programs.is_some() || self.made_again > 0
     }
 }
 
@@ -138,7 +180,8 @@ fn slow_disks(dice: &mut Dice, nodes: usize) -> Vec<(usize, u64)> {
 /// One line for each part that is not as usual.
 impl fmt::Display for World {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{:?}", self.cluster)?;
+        let dense = if self.dense { "dense " } else { "" };
+        writeln!(f, "{dense}{:?}", self.cluster)?;
         write!(
             f,
             "faults for {} ms: {:?}",
@@ -168,6 +211,15 @@ impl fmt::Display for World {
         if let Some(stop) = &self.stop {
             write!(f, "\n{stop:?}")?;
         }
+        if let Some(former) = &self.former {
+            write!(f, "\n{former:?}")?;
+        }
+        if self.gateway {
+            write!(f, "\nclients write under one id")?;
+        }
+        if self.fresh_readers {
+            write!(f, "\nreaders allow for hardly any staleness")?;
+        }
         if let Some(rest) = &self.rest {
             write!(f, "\n{rest:?}")?;
         }
@@ -181,7 +233,7 @@ mod tests {
 
     #[test]
     fn each_situation_comes_often_and_alone() {
-        let worlds: Vec<World> = (0..2_000).map(World::draw).collect();
+        let worlds: Vec<World> = (0..4_000).map(World::draw).collect();
         let on = |world: &World| {
             [
                 world.faults != FaultMix::Usual,
@@ -193,9 +245,12 @@ mod tests {
                 world.made_again > 0,
                 world.stop.is_some(),
                 world.rest.is_some(),
+                world.former.is_some(),
+                world.gateway,
+                world.fresh_readers,
             ]
         };
-        for situation in 0..9 {
+        for situation in 0..12 {
             let with = worlds.iter().filter(|world| on(world)[situation]);
             let alone = with.clone().filter(|world| {
                 let others = on(world).into_iter().filter(|on| *on);

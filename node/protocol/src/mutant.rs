@@ -130,6 +130,8 @@ mutants! {
     AheadKeepsOthersOut = "ahead-keeps-others-out";
     /// Managers go on though somebody has seen later tables than theirs, such as those of a recovery.
     BelieveOldTables = "believe-old-tables";
+    /// A node that passed a write on twice, and hears that its id has expired, sends it under another one.
+    ExpiredMeansNotRun = "expired-means-not-run";
     /// A read in an in_sync namespace sees what is not committed.
     VisibleBeforeCommit = "visible-before-commit";
     /// In an in_sync namespace every full copy may be promoted.
@@ -262,8 +264,6 @@ impl Mutant {
         Mutant::FollowABurst,
         Mutant::CopyAtAnyPace,
         Mutant::KeepAsking,
-        // Random walks of the managers find it: nobody recovers any in the simulator.
-        Mutant::BelieveOldTables,
         Mutant::DeltaToSecondary,
         // Its clients ask anew under the same id, and then it does run once.
         Mutant::RunAfterDeadline,
@@ -280,14 +280,6 @@ impl Mutant {
         Mutant::AgeFromAnswer,
         Mutant::FencedRuns,
         Mutant::RetryLeavesNoRecord,
-        // Each needs a certain kind of world.
-        Mutant::JudgeMembersByOwnCommit,
-        Mutant::TrimWhatJoiningCopyLacks,
-        Mutant::ForgetWhatWasAsked,
-        Mutant::CountWhatIsStaged,
-        Mutant::AnswerIsProgress,
-        Mutant::FreshBeforeItsDisk,
-        Mutant::PlaceOnLostStores,
     ];
 }
 

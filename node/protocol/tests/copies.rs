@@ -74,6 +74,7 @@ impl Process {
             delta_records_min: 2,
             delta_scans_max: 1,
             buffers_records: false,
+            steps: Default::default(),
             log_age: Duration::from_millis(1_000),
         };
         Process {

@@ -67,6 +67,9 @@ pub struct Fuzz {
     /// How many other futures a clean seed gets that came near to a loss
     #[arg(long, default_value_t = 0)]
     futures: u64,
+    /// Only worlds that have this word in what `replay` prints first, such as dense or DiskIsFull. Can be given several times
+    #[arg(long, value_name = "WORD")]
+    only: Vec<String>,
     /// Make this mistake on purpose
     #[arg(long, env = "UNDERSTUDY_MUTANT")]
     mutant: Option<String>,
@@ -105,6 +108,7 @@ impl Fuzz {
             hashes: self.hashes.is_some(),
             keep_going: self.keep_going,
             futures: self.futures,
+            only: &self.only,
         };
         let summary = seeds::run_many(options);
         if let Some(file) = &self.hashes {
@@ -116,7 +120,11 @@ impl Fuzz {
             self.print_failure(*seed, *future, result, summary.failed.len() == 1);
         }
         say!("{}", describe(&summary, options.threads));
-        if let Some(what) = summary.too_few() {
+        anyhow::ensure!(
+            summary.seeds > 0,
+            "no seed ran: none of the worlds is as asked for"
+        );
+        if let Some(what) = summary.too_few().filter(|_| self.only.is_empty()) {
             say!("{what}");
             return Ok(summary.exit_code().max(1));
         }

@@ -2,8 +2,9 @@
 //!
 //! It goes through its cached copies of the shard, follows a named primary, and asks the managers when the list is exhausted.
 //! An answer without certainty is *unknown* for ever, whatever later attempts say, unless one of them is answered.
-//! `requests` makes requests of steps; `outcome_query` finds out what became of one.
+//! `requests` makes requests of steps; `outcome_query` finds out what became of one; `gateway` is for callers that share an id.
 
+mod gateway;
 mod outcome_query;
 mod requests;
 
@@ -13,6 +14,7 @@ use crate::sim::event::{CallResult, Event, Packet, Wake};
 use crate::sim::history::{EventKind, History, Line};
 use crate::sim::network::Endpoint;
 use crate::sim::workload::{LastWrite, Level, MixedWorkload, Step};
+use crate::sim::world::World;
 use outcome_query::{ASK_PERMILLE, OutcomeQuery};
 use requests::{PreparedStep, sent_before};
 use std::collections::{BTreeMap, VecDeque};
@@ -33,6 +35,8 @@ const PAST_MAX: usize = 24;
 /// How often it does, and how often it ends its session.
 const LATE_PERMILLE: u32 = 40;
 const END_PERMILLE: u32 = 4;
+/// In a world with fresh readers so many clients work as usual.
+const READERS_FROM: usize = 2;
 
 /// Where the namespaces' shards are.
 #[derive(Clone, Copy, Debug)]
@@ -68,6 +72,8 @@ pub struct Client {
     past: VecDeque<(ShardId, Request, Vec<String>)>,
     /// Whether it says up to where it needs no answers any more.
     marks: bool,
+    /// The first client never does: its probes have to end with an answer.
+    shares_id: bool,
     /// Steps that come before the workload's.
     pub probes: VecDeque<Step>,
     /// No step is begun any more once the probes are done.
@@ -97,12 +103,17 @@ struct Task {
 }
 
 impl Client {
-    pub fn new(seed: u64, number: usize, layout: ClusterLayout) -> Client {
+    pub fn new(world: &World, number: usize, layout: ClusterLayout) -> Client {
+        let seed = world.seed;
+        let mut workload = MixedWorkload::new(seed, number as u64, layout.shards);
+        if world.fresh_readers && number >= READERS_FROM {
+            workload.read_fresh();
+        }
         let mut dice = Dice::new(seed, Purpose::Clients, 500 + number as u64);
         Client {
             number,
             id: ClientId::from_parts(wall_ms(0) + number as u64, dice.wide() >> 54),
-            workload: MixedWorkload::new(seed, number as u64, layout.shards),
+            workload,
             layout,
             sequence: 0,
             calls: 0,
@@ -114,7 +125,8 @@ impl Client {
             anew: None,
             last: None,
             past: VecDeque::new(),
-            marks: dice.permille(600),
+            marks: dice.permille(600) && !world.gateway,
+            shares_id: world.gateway && number > 0,
             probes: VecDeque::new(),
             resting: false,
             probes_failed: 0,
@@ -172,6 +184,7 @@ impl Client {
         // It is done as it was, whatever the dice want.
         let planned = is_probe || anew.is_some();
         let step = probe.or(anew).unwrap_or_else(|| self.workload.step());
+        self.take_shared_id(env);
         if !planned && self.dice.permille(END_PERMILLE) {
             self.end_session(env);
         }
@@ -188,11 +201,15 @@ impl Client {
                 (step, prepared)
             }
         };
+        self.share_id(env);
         let Some((shard, prepared)) = prepared else {
             return self.rest(env);
         };
         let patience = if is_probe {
             20_000_000
+        } else if env.world.dense {
+            // Who waits long for one shard writes nothing to the other.
+            self.dice.between(100_000, 1_000_000)
         } else {
             self.dice.between(500_000, 6_000_000)
         };
@@ -343,6 +360,7 @@ impl Client {
         }
         match answer {
             Ok(done) => self.finish(done, env, history),
+            Err(failure) if self.takes_another_id(&failure, env, history) => {}
             Err(failure) => {
                 if let (Some(task), Applied::Unknown) = (&mut self.task, failure.applied) {
                     task.open = true;

@@ -9,6 +9,9 @@ use crate::sim::simulation::Simulation;
 use understudy_proto::{CopyId, ShardId};
 use understudy_protocol::tables::{Command, ShardRow};
 
+/// Some records are sent in this time.
+const GAP_US: u64 = 200_000;
+
 /// What undoes a fault when its time is over.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Undo {
@@ -94,6 +97,10 @@ impl Simulation {
     fn begin(&mut self, number: usize, what: FaultKind) -> Option<Undo> {
         match what {
             FaultKind::CrashNode { node, seen } => self.crash(vec![node], seen),
+            FaultKind::NodeLosesPower { node } => {
+                self.hosts[node].has_power = false;
+                self.crash(vec![node], false)
+            }
             FaultKind::CrashPrimary { shard, seen } => {
                 let node = self.primary_of(shard)?;
                 self.crash(vec![node], seen)
@@ -219,12 +226,7 @@ impl Simulation {
                         [(node, manager), (manager, node)]
                     })
                 };
-                let pairs: Vec<(Endpoint, Endpoint)> = nodes.into_iter().flat_map(each).collect();
-                for (one, other) in &pairs {
-                    let loss = Some(loss_permille);
-                    self.env.network.set_flaky(*one, *other, loss);
-                }
-                Some(Undo::Steady(pairs))
+                self.let_lose(nodes.into_iter().flat_map(each).collect(), loss_permille)
             }
             FaultKind::Flicker {
                 shard,
@@ -295,6 +297,20 @@ impl Simulation {
                 self.hosts[node].process.as_mut()?.break_copy(shard, times);
                 self.faults_done += 1;
                 None
+            }
+            FaultKind::LogDiffers { shard, node } => {
+                let (from, shard) = (self.primary_of(shard)?, self.shard(shard));
+                self.hosts[node].process.as_mut()?.let_log_differ(shard);
+                self.strike(GAP_US, FaultKind::OneWay { from, to: node });
+                None
+            }
+            FaultKind::LossyNode {
+                node,
+                loss_permille,
+            } => {
+                let others = (0..self.hosts.len()).filter(|other| *other != node);
+                let links = others.map(|other| (Endpoint::Node(other), Endpoint::Node(node)));
+                self.let_lose(links.collect(), loss_permille)
             }
             FaultKind::Transfer { shard } => {
                 let shard = self.shard(shard);
@@ -496,6 +512,13 @@ impl Simulation {
         self.hosts[node].pause();
         self.agent_repeats_itself(node, false);
         Some(Undo::ResumeNode(node))
+    }
+
+    fn let_lose(&mut self, links: Vec<(Endpoint, Endpoint)>, permille: u32) -> Option<Undo> {
+        for (from, to) in &links {
+            self.env.network.set_flaky(*from, *to, Some(permille));
+        }
+        Some(Undo::Steady(links))
     }
 
     fn endpoints(&self) -> Vec<Endpoint> {

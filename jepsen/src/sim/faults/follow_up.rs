@@ -1,22 +1,29 @@
 //! Faults that begin just after something happened: what a rule decided a moment ago is not everywhere yet, and then somebody dies.
 //!
-//! A world has few kinds of moments and of blows, so that the same pair comes again and again.
+//! A world has one reaction to each kind of moment, so that the same chain comes again and again. A reaction may hit the primary, its disk,
+//! another copy and the managers at once.
 
 use super::{Fault, FaultKind};
 use crate::dice::{Dice, Purpose};
 use crate::sim::event::Event;
-use crate::sim::simulation::Simulation;
+use crate::sim::simulation::{START_US, Simulation};
 use understudy_proto::{CopyId, ProcessId, ShardId};
 
 /// What just happened.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Moment {
-    /// A primary moved its commit point, or a lazy one answered.
+    /// A primary moved its commit point, or a lazy one answered. It counts only while nothing is broken: it begins a chain.
     Acknowledged,
+    /// The same for the first time without a copy that has left the in-sync set.
+    CommitsWithFewer,
     Promoted,
-    /// A copy became a secondary, or a member of the in-sync set.
+    /// A primary asks the managers to let a copy be a secondary, or a member of the in-sync set.
+    Asked,
+    /// The copy became one.
     Entered,
     Left,
+    /// A copy asks for the next part of a full copy or a delta.
+    Stages,
     /// A manager leads.
     Elected,
     Started,
@@ -32,73 +39,136 @@ pub struct Happened {
 
 /// What follows, for the shard's primary and one of its other copies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Blow {
+enum Blow {
     PrimaryDies,
-    OtherDies,
+    /// With what it was about to send.
+    PrimaryLosesPower,
     PrimaryPauses,
-    OtherPauses,
     PrimaryIsCutOff,
+    HandOver,
+    PrimaryDiskHangs,
+    PrimaryDiskIsFull,
+    OtherDies,
+    OtherPauses,
     /// What the primary sends to the other is lost.
     OtherIsDeaf,
     OtherIsMute,
     OtherIsSlow,
+    OtherDiskHangs,
+    OtherDiskIsFull,
+    OtherLosesStore,
+    OtherBreaks,
+    OtherDiffers,
+    OtherHearsLittle,
     PrimaryLosesManagers,
+    ManagersPause,
     LeaderDies,
-    DiskHangs,
-    DiskIsFull,
-    HandOver,
 }
 
-const BLOWS: [Blow; 13] = [
-    Blow::PrimaryDies,
-    Blow::OtherDies,
-    Blow::PrimaryPauses,
-    Blow::OtherPauses,
-    Blow::PrimaryIsCutOff,
-    Blow::OtherIsDeaf,
-    Blow::OtherIsMute,
-    Blow::OtherIsSlow,
-    Blow::PrimaryLosesManagers,
-    Blow::LeaderDies,
-    Blow::DiskHangs,
-    Blow::DiskIsFull,
-    Blow::HandOver,
+/// Whom a reaction may hit, and how. What stands twice is drawn twice as often.
+const PARTIES: [&[Blow]; 4] = {
+    use Blow::*;
+    [
+        &[
+            PrimaryDies,
+            PrimaryLosesPower,
+            PrimaryLosesPower,
+            PrimaryPauses,
+            PrimaryIsCutOff,
+            HandOver,
+            HandOver,
+        ],
+        &[PrimaryDiskHangs, PrimaryDiskHangs, PrimaryDiskIsFull],
+        &[
+            OtherDies,
+            OtherPauses,
+            OtherIsDeaf,
+            OtherIsMute,
+            OtherIsSlow,
+            OtherDiskHangs,
+            OtherDiskIsFull,
+            OtherLosesStore,
+            OtherBreaks,
+            OtherDiffers,
+            OtherHearsLittle,
+            OtherHearsLittle,
+        ],
+        &[
+            PrimaryLosesManagers,
+            ManagersPause,
+            ManagersPause,
+            LeaderDies,
+        ],
+    ]
+};
+
+/// For each moment, in thousandths: how many worlds react to it, and how many of their reactions hit each of the parties. Those are hit most
+/// who alone know what happened, or who are to learn of it.
+const MOMENTS: [(Moment, u32, [u32; 4]); 9] = [
+    (Moment::Acknowledged, 1_000, [350, 200, 750, 350]),
+    (Moment::CommitsWithFewer, 700, [900, 100, 200, 100]),
+    (Moment::Promoted, 400, [300, 100, 700, 300]),
+    (Moment::Asked, 400, [200, 100, 700, 700]),
+    (Moment::Entered, 400, [300, 100, 700, 700]),
+    (Moment::Left, 250, [600, 100, 300, 300]),
+    (Moment::Stages, 500, [150, 100, 700, 500]),
+    (Moment::Elected, 200, [500, 100, 300, 500]),
+    (Moment::Started, 200, [500, 100, 500, 300]),
 ];
+
+/// After a reaction has begun, its moment counts again so much later.
+const AGAIN_US: u64 = 500_000;
 
 #[derive(Clone, Debug)]
 pub struct FollowUps {
-    /// How often one follows, in thousandths.
-    after: Vec<(Moment, u32)>,
+    reactions: Vec<Reaction>,
+    /// No more than so many follow in a run.
+    most: u32,
+}
+
+#[derive(Clone, Debug)]
+struct Reaction {
+    after: Moment,
+    /// How often it follows, in thousandths.
+    chance: u32,
     blows: Vec<Blow>,
-    /// How long, at most, it waits and lasts.
+    /// How long, at most, each of them waits and lasts.
     waits_us: u64,
     lasts_us: u64,
-    most: u32,
 }
 
 impl FollowUps {
     pub fn draw(dice: &mut Dice) -> FollowUps {
-        // Writes are many, the others few.
-        let moments = [
-            (Moment::Acknowledged, 30),
-            (Moment::Promoted, 1_000),
-            (Moment::Entered, 1_000),
-            (Moment::Left, 700),
-            (Moment::Elected, 1_000),
-            (Moment::Started, 500),
-        ];
-        let first = dice.index(moments.len());
-        let some = dice.between(1, 3) as usize;
-        let chosen = moments.iter().cycle().skip(first).take(some);
-        let after = chosen.map(|(what, most)| (*what, dice.between(1, *most) as u32));
-        FollowUps {
-            after: after.collect(),
-            blows: (0..dice.between(1, 4))
-                .map(|_| *dice.pick(&BLOWS))
-                .collect(),
-            waits_us: *dice.pick(&[1, 1_000, 10_000, 100_000, 500_000]),
-            lasts_us: *dice.pick(&[50_000, 300_000, 1_500_000, 5_000_000]),
-            most: dice.between(5, 40) as u32,
+        let mut reactions = Vec::new();
+        for (after, share, hit) in MOMENTS {
+            let reaction = Reaction::draw(dice, after, hit);
+            reactions.extend(dice.permille(share).then_some(reaction));
+        }
+        let most = dice.between(5, 40) as u32;
+        FollowUps { reactions, most }
+    }
+}
+
+impl Reaction {
+    fn draw(dice: &mut Dice, after: Moment, hit: [u32; 4]) -> Reaction {
+        let mut blows = Vec::new();
+        while blows.is_empty() {
+            for (party, share) in PARTIES.iter().zip(hit) {
+                let blow = *dice.pick(party);
+                blows.extend(dice.permille(share).then_some(blow));
+            }
+        }
+        let chances = match after {
+            // Writes are many, the others few.
+            Moment::Acknowledged => [30, 100],
+            _ => [400, 1_000],
+        };
+        Reaction {
+            after,
+            chance: *dice.pick(&chances),
+            blows,
+            waits_us: *dice.pick(&[1, 1, 1, 3_000, 30_000, 300_000]),
+            lasts_us: *dice.pick(&[300_000, 1_500_000, 3_000_000, 5_000_000]),
         }
     }
 }
@@ -107,41 +177,54 @@ impl FollowUps {
 #[derive(Debug)]
 pub struct FollowUpDice {
     dice: Dice,
-    done: u32,
+    /// What was reacted to, and when.
+    done: Vec<(Moment, u64)>,
 }
 
 impl FollowUpDice {
     pub fn new(seed: u64) -> FollowUpDice {
         let dice = Dice::new(seed, Purpose::FollowUps, 0);
-        FollowUpDice { dice, done: 0 }
+        let done = Vec::new();
+        FollowUpDice { dice, done }
     }
 }
 
 impl Simulation {
     pub(in crate::sim) fn follow_up(&mut self, happened: Happened) {
-        let Some(ups) = self.env.world.follow_ups.clone() else {
+        let Some(reaction) = self.reaction_to(happened.what).cloned() else {
             return;
         };
-        let chance = ups.after.iter().find(|(what, _)| *what == happened.what);
-        let chance = chance.map_or(0, |(_, chance)| *chance);
-        if chance == 0 || self.healed || self.follow_ups.done >= ups.most {
+        if !self.follow_ups.dice.permille(reaction.chance) {
             return;
         }
-        if !self.follow_ups.dice.permille(chance) {
+        let now_us = self.env.now_us();
+        self.follow_ups.done.push((happened.what, now_us));
+        let Some(target) = self.aim(happened) else {
             return;
-        }
-        let dice = &mut self.follow_ups.dice;
-        let blow = *dice.pick(&ups.blows);
-        let waits_us = dice.below(ups.waits_us);
-        let lasts_us = dice.between(1_000, ups.lasts_us);
-        if let Some(what) = self.aim(blow, happened) {
-            self.follow_ups.done += 1;
+        };
+        for blow in reaction.blows {
+            let dice = &mut self.follow_ups.dice;
+            let waits_us = dice.below(reaction.waits_us);
+            let lasts_us = dice.between(reaction.lasts_us / 3, reaction.lasts_us);
+            let what = target.fault(blow, dice);
             self.plan_fault(waits_us, lasts_us, what);
         }
     }
 
-    /// Of the shard where it happened, or of any.
-    fn aim(&mut self, blow: Blow, happened: Happened) -> Option<FaultKind> {
+    /// If it is its time.
+    fn reaction_to(&self, moment: Moment) -> Option<&Reaction> {
+        let (ups, done) = (self.env.world.follow_ups.as_ref()?, &self.follow_ups.done);
+        let now_us = self.env.now_us();
+        let just_now = |(what, at_us): &(Moment, u64)| *what == moment && now_us < at_us + AGAIN_US;
+        let calm = moment != Moment::Acknowledged || self.undos.is_empty();
+        let more = !self.healed && done.len() < ups.most as usize;
+        let due = now_us >= START_US && calm && more && !done.iter().any(just_now);
+        let mut reactions = ups.reactions.iter();
+        reactions.find(|reaction| due && reaction.after == moment)
+    }
+
+    /// At the shard where it happened, or at any.
+    fn aim(&mut self, happened: Happened) -> Option<Target> {
         let any = self.follow_ups.dice.index(self.layout.shards as usize) as u32;
         let shard = happened.shard.unwrap_or(self.shard(any));
         let row = self.managers.tables().shard(shard)?;
@@ -150,47 +233,13 @@ impl Simulation {
         let copies = row.copies().filter_map(host);
         let others: Vec<usize> = copies.filter(|other| *other != primary).collect();
         let dice = &mut self.follow_ups.dice;
-        // Where a process started, or any other copy.
+        // The copy that it is about, or any other.
         let there = happened.node.filter(|node| *node != primary);
-        let other = match there.or((!others.is_empty()).then(|| *dice.pick(&others))) {
-            Some(other) => other,
-            None => (primary + 1) % self.hosts.len(),
-        };
-        let seen = dice.permille(300);
-        Some(match blow {
-            Blow::PrimaryDies => FaultKind::CrashNode {
-                node: primary,
-                seen,
-            },
-            Blow::OtherDies => FaultKind::CrashNode { node: other, seen },
-            Blow::PrimaryPauses => FaultKind::PauseNode { node: primary },
-            Blow::OtherPauses => FaultKind::PauseNode { node: other },
-            Blow::PrimaryIsCutOff => FaultKind::IsolateNode { node: primary },
-            Blow::OtherIsDeaf => FaultKind::OneWay {
-                from: primary,
-                to: other,
-            },
-            Blow::OtherIsMute => FaultKind::OneWay {
-                from: other,
-                to: primary,
-            },
-            Blow::OtherIsSlow => FaultKind::SlowLink {
-                from: primary,
-                to: other,
-                delay_us: dice.between(20_000, 1_500_000),
-            },
-            Blow::PrimaryLosesManagers => FaultKind::NodesFromManagers {
-                nodes: vec![primary],
-            },
-            Blow::LeaderDies => FaultKind::CrashLeader,
-            Blow::DiskHangs => FaultKind::DiskHangs { node: other },
-            Blow::DiskIsFull => FaultKind::DiskFull { node: other },
-            Blow::HandOver => {
-                let number = shard.0 - self.layout.first_shard.0;
-                FaultKind::Transfer {
-                    shard: number as u32,
-                }
-            }
+        let other = there.or((!others.is_empty()).then(|| *dice.pick(&others)));
+        Some(Target {
+            shard: (shard.0 - self.layout.first_shard.0) as u32,
+            primary,
+            other: other.unwrap_or((primary + 1) % self.hosts.len()),
         })
     }
 
@@ -204,5 +253,57 @@ impl Simulation {
             what,
         });
         self.env.after(waits_us, Event::FaultBegins { fault });
+    }
+}
+
+/// A shard, and the nodes of two of its copies.
+struct Target {
+    shard: u32,
+    primary: usize,
+    other: usize,
+}
+
+impl Target {
+    fn fault(&self, blow: Blow, dice: &mut Dice) -> FaultKind {
+        let (shard, primary, other) = (self.shard, self.primary, self.other);
+        let seen = dice.permille(300);
+        let one_way = |from, to| FaultKind::OneWay { from, to };
+        let dies = |node| FaultKind::CrashNode { node, seen };
+        match blow {
+            Blow::PrimaryDies => dies(primary),
+            Blow::PrimaryLosesPower => FaultKind::NodeLosesPower { node: primary },
+            Blow::PrimaryPauses => FaultKind::PauseNode { node: primary },
+            Blow::PrimaryIsCutOff => FaultKind::IsolateNode { node: primary },
+            Blow::HandOver => FaultKind::Transfer { shard },
+            Blow::PrimaryDiskHangs => FaultKind::DiskHangs { node: primary },
+            Blow::PrimaryDiskIsFull => FaultKind::DiskFull { node: primary },
+            Blow::OtherDies => dies(other),
+            Blow::OtherPauses => FaultKind::PauseNode { node: other },
+            Blow::OtherIsDeaf => one_way(primary, other),
+            Blow::OtherIsMute => one_way(other, primary),
+            Blow::OtherIsSlow => FaultKind::SlowLink {
+                from: primary,
+                to: other,
+                delay_us: dice.between(20_000, 1_500_000),
+            },
+            Blow::OtherDiskHangs => FaultKind::DiskHangs { node: other },
+            Blow::OtherDiskIsFull => FaultKind::DiskFull { node: other },
+            Blow::OtherLosesStore => FaultKind::LoseStore { node: other },
+            Blow::OtherBreaks => FaultKind::CopyBreaks {
+                shard,
+                primary: false,
+                times: 1,
+            },
+            Blow::OtherDiffers => FaultKind::LogDiffers { shard, node: other },
+            Blow::OtherHearsLittle => FaultKind::LossyNode {
+                node: other,
+                loss_permille: dice.between(600, 900) as u32,
+            },
+            Blow::PrimaryLosesManagers => FaultKind::NodesFromManagers {
+                nodes: vec![primary],
+            },
+            Blow::ManagersPause => FaultKind::NoManagers { paused: true },
+            Blow::LeaderDies => FaultKind::CrashLeader,
+        }
     }
 }

@@ -32,6 +32,10 @@ pub enum FaultKind {
         node: usize,
         seen: bool,
     },
+    /// The same, and what it sent and has not arrived yet is lost.
+    NodeLosesPower {
+        node: usize,
+    },
     /// Whichever node is the shard's primary at that time dies.
     CrashPrimary {
         shard: u32,
@@ -170,6 +174,16 @@ pub enum FaultKind {
         shard: u32,
         primary: bool,
         times: u32,
+    },
+    /// The node's copy misses some records of the shard's primary, asks for them, and turns out to have another log.
+    LogDiffers {
+        shard: u32,
+        node: usize,
+    },
+    /// Much of what the other nodes send to the node is lost.
+    LossyNode {
+        node: usize,
+        loss_permille: u32,
     },
     /// One copy of the shard is cut off from the others and falls behind; when that is over the others die, for so long, and a
     /// person forces the promotion of the one that is left. `lose`: they come back with empty disks.

@@ -35,6 +35,12 @@ pub enum FaultMix {
 }
 
 impl FaultMix {
+    pub const NONE: FaultMix = FaultMix::Few {
+        weights: [0; ALL_KINDS],
+        count: 0,
+        longest_us: 0,
+    };
+
     pub fn draw(dice: &mut Dice) -> FaultMix {
         let mut weights = [0; ALL_KINDS];
         for _ in 0..dice.between(1, 5) {
@@ -46,9 +52,7 @@ impl FaultMix {
             longest_us: *dice.pick(&[100_000, 700_000, 2_500_000, 9_000_000]),
         }
     }
-}
 
-impl FaultMix {
     /// Whether it has people who give up stores.
     pub fn gives_up(&self) -> bool {
         match self {

@@ -1,5 +1,6 @@
 //! The managers: real tables and real controllers over a modelled replicated log (`raft`).
 
+mod former;
 mod raft;
 mod tables_check;
 
@@ -8,6 +9,7 @@ use crate::sim::env::{Clock, Env, wall_ms};
 use crate::sim::event::{Event, Packet};
 use crate::sim::network::Endpoint;
 use crate::sim::sites::Sites;
+use former::Former;
 use raft::COMMIT_MAX_US;
 use std::collections::{BTreeMap, VecDeque};
 use tables_check::{TablesCheck, rows_after};
@@ -39,6 +41,7 @@ pub struct Managers {
     blank_max_us: u64,
     /// When a leader last reached a quorum.
     led_us: u64,
+    former: Option<Former>,
 }
 
 #[derive(Debug)]
@@ -124,6 +127,7 @@ impl Managers {
             apply_permille,
             blank_max_us,
             led_us: 0,
+            former: None,
         }
     }
 
@@ -226,12 +230,12 @@ impl Managers {
             Packet::Propose { id, command } => self.on_propose(manager, from, id, command, env),
             Packet::Fetch { after } => {
                 let rows = rows_after(&self.members[manager].tables, after);
-                if let Some((revision, rows)) = rows {
+                if let Some(rows) = rows {
                     let sessions = self.members[manager].tables.sessions().iter();
                     let ended = sessions.filter(|(_, session)| session.state != SessionState::Open);
                     let packet = Packet::Rows {
                         after,
-                        revision,
+                        version: self.members[manager].tables.version(),
                         rows,
                         ended: ended.map(|(client, _)| *client).collect(),
                         feature_level: self.members[manager].tables.feature_level(),

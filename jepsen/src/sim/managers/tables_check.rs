@@ -12,7 +12,7 @@
 use crate::sim::env::{Env, wall_ms};
 use crate::sim::faults::Moment;
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::{CopyId, Epoch, ProcessId, Revision, ShardId};
+use understudy_proto::{CopyId, Epoch, Incarnation, ProcessId, Revision, ShardId};
 use understudy_protocol::assignment::InSyncSet;
 use understudy_protocol::features::Feature;
 use understudy_protocol::invariants::{Checked, Row, Violation};
@@ -28,6 +28,8 @@ pub struct TablesCheck {
     first: Vec<Applied>,
     /// The highest epoch that each place had, by its namespace's name and its number there.
     epochs: BTreeMap<(String, u64), (ShardId, Epoch)>,
+    /// What the log begins with: nothing, or what a recovery made.
+    snapshot: Tables,
 }
 
 impl TablesCheck {
@@ -103,16 +105,7 @@ impl TablesCheck {
             }
             if let Changed::Shard(shard, entry) = &change.what {
                 env.check(self.begins_above(*shard, entry, tables));
-                let row = row_of(entry);
-                env.note(format_args!("ROW s{shard} {}", brief_row(entry)));
-                if let Some(what) = moment(env.invariants.row(*shard), &row) {
-                    env.happens(what, Some(*shard), None);
-                }
-                let checked = env.invariants.on_row(*shard, row);
-                env.check(checked);
-                if env.invariants.hangs_by_a_thread(*shard) {
-                    env.near_miss_us = Some(env.now_us());
-                }
+                on_row(*shard, entry, env);
             }
         }
     }
@@ -139,6 +132,15 @@ impl TablesCheck {
         Err(Violation { invariant, what })
     }
 
+    /// The log goes on from tables that a recovery made.
+    pub fn begin_with(&mut self, tables: &Tables, env: &mut Env) {
+        self.first.truncate(tables.applied() as usize);
+        self.snapshot = tables.clone();
+        for (shard, entry) in tables.shards() {
+            on_row(*shard, entry, env);
+        }
+    }
+
     /// The tables after a restart from a snapshot.
     pub fn reload(&self, tables: &Tables, env: &mut Env) -> Tables {
         match Tables::decode(&tables.encode()) {
@@ -157,11 +159,33 @@ impl TablesCheck {
 
     /// The tables after a restart from the log alone.
     pub fn replay(&mut self, log: &[Envelope], env: &mut Env) -> Tables {
-        let mut tables = Tables::default();
-        for (at, envelope) in log.iter().enumerate() {
+        let mut tables = self.snapshot.clone();
+        for (at, envelope) in log.iter().enumerate().skip(tables.applied() as usize) {
             self.apply(&mut tables, at, envelope, env);
         }
         tables
+    }
+}
+
+fn on_row(shard: ShardId, entry: &ShardRow, env: &mut Env) {
+    let (old, mut row) = (env.invariants.row(shard), row_of(entry));
+    // A recovery names a process that never was, until its failover has found a primary.
+    if row
+        .primary
+        .is_some_and(|it| it.incarnation == Incarnation::ZERO)
+    {
+        row.primary = old.and_then(|old| old.primary);
+    }
+    if let Some(what) = moment(old, &row) {
+        let entered = old.and_then(|old| row.secondaries.difference(&old.secondaries).next());
+        let node = entered.and_then(|copy| env.hosts.get(&copy.node).copied());
+        env.happens(what, Some(shard), node);
+    }
+    env.note(format_args!("ROW s{shard} {}", brief_row(entry)));
+    let checked = env.invariants.on_row(shard, row);
+    env.check(checked);
+    if env.invariants.hangs_by_a_thread(shard) {
+        env.near_miss_us = Some(env.now_us());
     }
 }
 
@@ -293,23 +317,12 @@ fn promotion(change: &RowChange, tables: &Tables) -> Option<Promotion> {
     })
 }
 
-/// The rows that changed after a revision, and the revision of the tables; `None`: nothing did.
-pub fn rows_after(
-    tables: &Tables,
-    after: Revision,
-) -> Option<(Revision, Vec<(ShardId, ShardRow)>)> {
-    let revision = tables.revision();
-    if revision <= after {
-        return None;
-    }
-    let rows = tables
-        .shards()
-        .iter()
-        .filter(|(_, row)| row.revision > after);
-    Some((
-        revision,
-        rows.map(|(shard, row)| (*shard, row.clone())).collect(),
-    ))
+/// The rows that changed after a revision; `None`: nothing in the tables did.
+pub fn rows_after(tables: &Tables, after: Revision) -> Option<Vec<(ShardId, ShardRow)>> {
+    let rows = tables.shards().iter();
+    let changed = rows.filter(|(_, row)| row.revision > after);
+    let changed = changed.map(|(shard, row)| (*shard, row.clone()));
+    (tables.revision() > after).then(|| changed.collect())
 }
 
 fn brief(command: &Command) -> String {

@@ -110,6 +110,13 @@ impl Running {
         }
     }
 
+    /// A bounded read comes just when the copy has ceased to be the primary. No client waits for the answer.
+    pub fn read_at_once(&mut self, shard: ShardId, platform: &mut Platform) {
+        let freshness = Freshness::Bounded(Duration::from_millis(1_000));
+        let read = (Vec::new(), freshness, platform.now());
+        self.on_fresh_read(Endpoint::Client(0), 0, shard, read, platform);
+    }
+
     /// As the service of a real node does that tells outcomes.
     pub fn on_query_outcome(
         &mut self,
@@ -267,7 +274,9 @@ impl Running {
             let upto_us = match &freshness {
                 Freshness::Session(_) => None,
                 Freshness::Bounded(staleness) => {
-                    Some(may_miss_after(platform.env.now_us(), *staleness))
+                    // The age that the answer tells is a promise, too.
+                    let age = answer.age.map_or(*staleness, |age| age.min(*staleness));
+                    Some(may_miss_after(platform.env.now_us(), age))
                 }
             };
             self.check_read(shard, &keys, answer, as_primary, upto_us, platform);

@@ -3,11 +3,12 @@
 //! The damage stays in the contents that had it. Until a full copy takes their place nobody but a primary answers from them, and no
 //! failover is offered them as long as a sound copy may take over.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{CopyId, ProcessId, ShardId};
 use understudy_protocol::invariants::{Checked, Violation};
 use understudy_protocol::shard::Replica;
 use understudy_protocol::shard::effect::{Difference, Effect};
+use understudy_protocol::shard::message::Subscribe;
 use understudy_protocol::store::{Contents, Generation, StoreError};
 use understudy_protocol::tables::ShardRow;
 use understudy_protocol::time::{Duration, Instant};
@@ -23,6 +24,8 @@ pub struct Damage {
     found: BTreeMap<ShardId, DamagedContents>,
     /// When each copy last broke, by the world's clock.
     last_us: BTreeMap<ShardId, u64>,
+    /// Copies whose logs have another checksum than they should.
+    differing: BTreeSet<ShardId>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -35,6 +38,18 @@ impl Damage {
     /// The next reads of that copy find what nobody wrote: it breaks so many times.
     pub fn schedule(&mut self, shard: ShardId, times: u32) {
         *self.coming.entry(shard).or_default() += times;
+    }
+
+    /// The copy's next primary finds that its log differs, and lets it take a full copy.
+    pub fn let_differ(&mut self, shard: ShardId) {
+        self.differing.insert(shard);
+    }
+
+    pub fn on_subscribe(&mut self, shard: ShardId, subscribe: &mut Subscribe) {
+        if subscribe.copying.is_some() {
+            self.differing.remove(&shard);
+        }
+        subscribe.checksum ^= u64::from(self.differing.contains(&shard));
     }
 
     /// What the reads of a step of that copy fail with, and of its opening.

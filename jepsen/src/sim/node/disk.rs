@@ -9,6 +9,7 @@ use understudy_proto::CopyId;
 use understudy_proto::failure::Reason;
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::store::Batch;
+use understudy_protocol::tables::recovery::TablesVersion;
 use understudy_protocol::testing::MemoryStore;
 
 use crate::sim::env::Env;
@@ -28,6 +29,8 @@ pub struct Disk {
     pub progressed_us: u64,
     /// Batches that are durable and of which the process was not told yet.
     pub untold: usize,
+    /// The newest tables that a process of this folder followed.
+    pub seen: TablesVersion,
 }
 
 impl Disk {
@@ -47,6 +50,7 @@ impl Disk {
             hung: 0,
             progressed_us: 0,
             untold: 0,
+            seen: TablesVersion::default(),
         }
     }
 

@@ -37,6 +37,8 @@ pub struct Host {
     runs: u64,
     /// Faults that keep the process from starting.
     pub held_down: u32,
+    /// Without it nothing arrives that the machine sent before.
+    pub has_power: bool,
     paused: u32,
     waiting: VecDeque<Event>,
     dice: Dice,
@@ -62,6 +64,7 @@ impl Host {
             last: None,
             runs: 0,
             held_down: 0,
+            has_power: true,
             paused: 0,
             waiting: VecDeque::new(),
             dice,
@@ -84,6 +87,7 @@ impl Host {
             return;
         }
         self.runs += 1;
+        self.has_power = true;
         let run = self.runs;
         env.note(format_args!("{} STARTS run {run}", self.endpoint()));
         let agent = match self.agent {

@@ -26,6 +26,12 @@ impl Platform<'_> {
     }
 
     pub fn send(&mut self, to: Endpoint, packet: Packet) {
+        let to = match to {
+            Endpoint::Manager(at) if self.env.asks_former == Some(self.node) => {
+                Endpoint::Former(at)
+            }
+            to => to,
+        };
         self.env.send(Endpoint::Node(self.node), to, packet);
     }
 }

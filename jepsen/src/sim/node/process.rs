@@ -200,6 +200,12 @@ impl Process {
         }
     }
 
+    pub fn let_log_differ(&mut self, shard: ShardId) {
+        if let State::Running(running) = &mut self.state {
+            running.damage.let_differ(shard);
+        }
+    }
+
     /// Registers, or fetches rows that are known to have changed.
     fn ask_managers(&mut self, platform: &mut Platform) {
         if platform.env.now_us() < self.next_ask_us {

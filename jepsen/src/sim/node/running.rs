@@ -15,7 +15,7 @@ use crate::sim::setup::Cluster;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{ClientId, Epoch, LogPosition, ProcessId, Revision, ShardId};
-use understudy_protocol::control::message::HeartbeatAnswer;
+use understudy_protocol::control::message::{Ask, HeartbeatAnswer};
 use understudy_protocol::control::{HeartbeatFollowUp, NodeControl};
 use understudy_protocol::copies::{Copies, Notice, StepOutput};
 use understudy_protocol::invariants::{Commit, Violation};
@@ -49,6 +49,8 @@ pub struct Running {
     scrubs: Scrubs,
     /// In which epoch it serves each shard, and since when.
     pub serving: BTreeMap<ShardId, (Epoch, u64)>,
+    /// How many members the in-sync set had at the last commit.
+    committed_with: BTreeMap<ShardId, usize>,
     pub damage: Damage,
     pub stops: Stops,
 }
@@ -78,6 +80,7 @@ impl Running {
             began_us: env.now_us(),
             scrubs: Scrubs::new(env.seed),
             serving: BTreeMap::new(),
+            committed_with: BTreeMap::new(),
             damage: Damage::default(),
             stops: Stops::default(),
         }
@@ -148,7 +151,7 @@ impl Running {
         self.open_again(platform);
         let mut notices = Vec::new();
         self.copies.reports(&mut notices);
-        self.tell_control(notices);
+        self.tell_control(notices, platform);
         for shares in self.copies.writers(platform.now()) {
             self.control.writers(shares);
         }
@@ -252,13 +255,14 @@ impl Running {
             // An answer to the process before this one starts too late.
             Packet::Rows {
                 after,
-                revision,
+                version,
                 rows,
                 ended,
                 feature_level,
             } if after <= self.known => {
+                platform.disk.seen = platform.disk.seen.max(version);
                 platform.disk.keep_feature_level(feature_level);
-                self.on_rows(revision, rows, ended, platform);
+                self.on_rows(version.revision, rows, ended, platform);
             }
             Packet::Seal(request) if request.to == self.id => self.on_seal(from, request, platform),
             Packet::HandOver(request) if request.to == self.id => {
@@ -380,7 +384,7 @@ impl Running {
         // Before the step or after it: the step itself may end the role.
         let holds = acted.is_some_and(|epoch| held == Some(epoch) || self.holds(shard, epoch, now));
         self.served_as = (acted, holds);
-        self.tell_control(out.notices);
+        self.tell_control(out.notices, platform);
         if after != self.serving.get(&shard).map(|(epoch, _)| *epoch) {
             self.serving.remove(&shard);
             let since = |epoch| (epoch, platform.env.now_us());
@@ -394,12 +398,15 @@ impl Running {
         for effect in out.effects {
             self.carry_out(shard, effect, platform);
         }
+        if before.is_some() && after.is_none() && platform.env.world.dense {
+            self.read_at_once(shard, platform);
+        }
         true
     }
 
     /// Whether the primary of an in_sync shard moved its commit point, and rightly.
     fn check_commit(
-        &self,
+        &mut self,
         shard: ShardId,
         epoch: Option<Epoch>,
         before: Option<LogPosition>,
@@ -413,10 +420,13 @@ impl Running {
             (epoch, set, before, copy.committed())
             && pair != before
         {
+            let before = self.committed_with.insert(shard, set.members.len());
+            let moment = match before.is_some_and(|members| members > set.members.len()) {
+                true => Moment::CommitsWithFewer,
+                false => Moment::Acknowledged,
+            };
             let node = Some(platform.node);
-            platform
-                .env
-                .happens(Moment::Acknowledged, Some(shard), node);
+            platform.env.happens(moment, Some(shard), node);
             let commit = Commit {
                 copy: self.id.copy(),
                 epoch,
@@ -428,8 +438,15 @@ impl Running {
         }
     }
 
-    fn tell_control(&mut self, notices: Vec<Notice>) {
+    fn tell_control(&mut self, notices: Vec<Notice>, platform: &mut Platform) {
         for notice in notices {
+            if let Notice::Ask(
+                Ask::Complete { shard, copy, .. } | Ask::AddInSync { shard, copy, .. },
+            ) = notice
+            {
+                let node = platform.env.hosts.get(&copy.node).copied();
+                platform.env.happens(Moment::Asked, Some(shard), node);
+            }
             notice.give(&mut self.control);
         }
     }
@@ -437,7 +454,10 @@ impl Running {
     fn carry_out(&mut self, shard: ShardId, effect: Effect, platform: &mut Platform) {
         match effect {
             Effect::Persist(batch) => self.write(batch, platform),
-            Effect::Send { to, message } => {
+            Effect::Send { to, mut message } => {
+                if let Message::Subscribe(subscribe) = &mut message {
+                    self.damage.on_subscribe(shard, subscribe);
+                }
                 if let Message::Submit(submit) = &message {
                     let pairs: Vec<_> = submit.orphans.iter().map(|o| o.record.pair).collect();
                     let (copy, epoch) = (self.id.copy(), submit.epoch);
@@ -446,6 +466,10 @@ impl Running {
                         .invariants
                         .on_submit(copy, shard, epoch, &pairs);
                     platform.env.check(checked);
+                }
+                if matches!(&message, Message::Subscribe(it) if it.copying.is_some()) {
+                    let node = Some(platform.node);
+                    platform.env.happens(Moment::Stages, Some(shard), node);
                 }
                 if let Message::Records(records) = &message {
                     platform.env.count_formats(records);
@@ -517,6 +541,7 @@ fn settings(cluster: &Cluster) -> Settings {
         delta_records_min: DELTA_RECORDS_MIN,
         delta_scans_max: DELTA_SCANS_MAX,
         buffers_records: true,
+        steps: cluster.steps,
     }
 }
 

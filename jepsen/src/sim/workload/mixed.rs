@@ -22,6 +22,9 @@ pub struct MixedWorkload {
     tags: Vec<String>,
     step_weights: [u32; 5],
     operation_weights: [u32; 7],
+    /// Of reads at the primary, at any copy, of a session, and with a bound.
+    level_weights: [u32; 4],
+    staleness_ms: &'static [u64],
     seen: BTreeMap<String, LastWrite>,
     last: Option<String>,
 }
@@ -56,9 +59,18 @@ impl MixedWorkload {
             tags: tags(shards),
             step_weights,
             operation_weights,
+            level_weights: [3, 2, 5, 4],
+            staleness_ms: &[1, 120, 200, 300, 500, 1_000, 3_000],
             seen: BTreeMap::new(),
             last: None,
         }
+    }
+
+    /// Nearly all steps are reads that allow for hardly any staleness.
+    pub fn read_fresh(&mut self) {
+        self.step_weights[2] = 50 * self.step_weights.iter().sum::<u32>();
+        self.level_weights = [1, 0, 1, 8];
+        self.staleness_ms = &[10, 30, 60, 120];
     }
 
     /// The next step.
@@ -114,12 +126,12 @@ impl MixedWorkload {
         let keys = (0..self.dice.between(1, 3))
             .map(|_| self.key(&tag))
             .collect();
-        let level = match self.dice.weighted(&[3, 2, 5, 4]) {
+        let level = match self.dice.weighted(&self.level_weights) {
             0 => Level::Primary,
             1 => Level::Any,
             2 => Level::Session,
             _ => Level::Bounded {
-                staleness_ms: *self.dice.pick(&[1, 120, 200, 300, 500, 1_000, 3_000]),
+                staleness_ms: *self.dice.pick(self.staleness_ms),
             },
         };
         Step::Read { keys, level }

@@ -129,6 +129,7 @@ fn copies_of(me: ProcessId) -> Copies {
         delta_scans_max: 1,
         log_age: LOG_AGE,
         buffers_records: true,
+        steps: Default::default(),
     };
     Copies::new(me, settings)
 }

@@ -61,6 +61,7 @@ impl Member {
             delta_records_min: 1 << 40,
             delta_scans_max: 1,
             buffers_records: true,
+            steps: Default::default(),
         };
         let mut disk = MemoryStore::new();
         let saved = disk.open_shard(SHARD).expect("an empty disk opens");

@@ -2,7 +2,7 @@
 //!
 //! It need not stand under the log position with which it was answered: what counts is its request id with the outcome that was told,
 //! or a conflict that has it. A store that is lost stays in the shadow: it counts as a place only while an open cut lists it.
-//! Whenever a row changes or a log is trimmed, whoever may be promoted has what is kept nowhere else: a loss is seen when it becomes possible.
+//! `i7_secondaries.rs` checks that whoever may be promoted has what is kept nowhere else.
 //! An acknowledged write of an in_sync shard has one place, the primary's log (I6), but for what a forced promotion passed
 //! over: that may be in all of these.
 //!
@@ -29,7 +29,6 @@ use super::{Branches, Checked, CopyShadow, Row, Violation};
 use crate::dedup::DedupEntry;
 use crate::outcome::Outcome;
 use crate::record::{Body, Record};
-use crate::shard::effect::WriteAnswer;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{CopyId, LogPosition, NodeId, ProcessId, RequestId, ShardId, StoreId};
 
@@ -39,9 +38,6 @@ pub(super) struct Acknowledged {
     /// Stores that a person declared lost.
     given_up: BTreeSet<CopyId>,
 }
-
-/// A copy whose log did not grow for so long may be left behind: ten of the shortest intervals.
-const LEFT_BEHIND_US: u64 = 500_000;
 
 /// The lowest and the highest copy id, for ranges over one shard.
 const FIRST: CopyId = CopyId {
@@ -218,88 +214,6 @@ impl Acknowledged {
             ),
         ))
     }
-}
-
-/// An answer says how many copies have the write besides the primary. Only those count that may be promoted: the secondaries of the
-/// row that the primary knows. Who left the newest row had it, and may be deleted by now.
-pub(super) fn counted_copies_have_it(
-    shard: ShardId,
-    answer: &WriteAnswer,
-    secondaries: &[CopyId],
-    row: &Row,
-    copies: &CopyShadows,
-) -> Checked {
-    let has = |copy: &&CopyId| {
-        let shadow = copies.get(&(shard, **copy));
-        let left = !row.secondaries.contains(copy);
-        left || shadow.is_some_and(|shadow| shadow.holds(answer.pair))
-    };
-    let have = secondaries.iter().filter(has).count();
-    if have >= answer.copies_durable as usize {
-        return Ok(());
-    }
-    let (pair, told) = (answer.pair, answer.copies_durable);
-    let what =
-        format!("shard {shard}: {pair} is said to be on {told} secondaries, and {have} have it");
-    Err(Violation::new("I7", what))
-}
-
-/// Everybody stopped in good order: any copy may be promoted next, and nothing is cut off.
-pub(super) fn all_copies_have(
-    shard: ShardId,
-    newest: LogPosition,
-    row: &Row,
-    copies: &CopyShadows,
-) -> Checked {
-    let has = |copy: &CopyId| {
-        let shadow = copies.get(&(shard, *copy));
-        shadow.is_some_and(|shadow| shadow.holds(newest))
-    };
-    let primary = row.primary.map(ProcessId::copy);
-    let all = row.secondaries.iter().copied().chain(primary);
-    // What an earlier failover cut off stands elsewhere in all logs, if anywhere.
-    let (have, lack): (Vec<CopyId>, Vec<CopyId>) = all.partition(has);
-    let Some(copy) = lack.first().filter(|_| !have.is_empty()) else {
-        return Ok(());
-    };
-    let what =
-        format!("shard {shard}: all nodes stopped, and {copy} lacks the acknowledged {newest}");
-    Err(Violation::new("I7", what))
-}
-
-/// What the primary trimmed, every secondary has. One that lacks some of it could be promoted, and then the primary's store could not
-/// undo it any more. Nobody waits for one that gets no further, and a person who forces a promotion accepts it.
-pub(super) fn secondaries_have_what_was_trimmed(
-    shard: ShardId,
-    row: &Row,
-    copies: &CopyShadows,
-    now_us: u64,
-) -> Checked {
-    let Some(primary) = row.primary.map(ProcessId::copy) else {
-        return Ok(());
-    };
-    let base = copies.get(&(shard, primary)).map(CopyShadow::base);
-    let Some(base) = base.filter(|base| *base != LogPosition::ZERO) else {
-        return Ok(());
-    };
-    if row.in_sync.is_some() || row.forced.is_some() {
-        return Ok(());
-    }
-    for copy in &row.secondaries {
-        let shadow = copies.get(&(shard, *copy));
-        // One that never had anything is left behind, too.
-        let lacks = |shadow: &&CopyShadow| {
-            !shadow.holds(base) && now_us < shadow.went_on_us + LEFT_BEHIND_US
-        };
-        if let Some(shadow) = shadow.filter(lacks) {
-            let at = shadow.position();
-            let what = format!(
-                "shard {shard}: {copy} may be promoted with {at}, and the log of the primary {primary} begins after {base}"
-            );
-            return Err(Violation::new("I7", what));
-        }
-    }
-    Ok(())
 }
 
 /// A record of a request leaves a log only into the orphan log; an undone epoch start or expiry is nobody's write.

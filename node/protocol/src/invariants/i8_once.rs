@@ -42,6 +42,17 @@ fn broken(copy: CopyId, shard: ShardId, what: impl std::fmt::Display) -> Violati
 #[derive(Debug, Default)]
 pub(super) struct NeverRun(BTreeSet<(ShardId, RequestId)>);
 
+/// What is sent again under another id would run twice, if any log had it under this one, or had forgotten it.
+pub(super) fn has_not_run(shard: ShardId, id: RequestId, copies: &CopyShadows) -> Checked {
+    let of_shard = copies.iter().filter(|((of, _), _)| *of == shard);
+    let mut entries = of_shard.filter_map(|((_, copy), shadow)| Some((copy, shadow.ever(id)?)));
+    let Some((copy, entry)) = entries.find(|(_, entry)| !is_fenced(entry)) else {
+        return Ok(());
+    };
+    let what = format!("{id} is sent again under another id, and is {}", entry.pair);
+    Err(broken(*copy, shard, what))
+}
+
 impl NeverRun {
     /// No copy that may serve has it.
     pub(super) fn told(

@@ -15,6 +15,7 @@ mod i4_same_log;
 mod i5_fold;
 mod i6_committed;
 mod i7_acknowledged;
+mod i7_secondaries;
 mod i8_once;
 mod i9_session;
 
@@ -128,7 +129,11 @@ impl Invariants {
                 }
             }
         }
-        Ok(())
+        let row = self.rows.get(&batch.shard);
+        match row.filter(|_| !self.deleted.contains(&batch.shard)) {
+            Some(row) => i7_secondaries::have_what_is_trimmed(copy, batch, row, &self.copies),
+            None => Ok(()),
+        }
     }
 
     /// A batch of that copy is durable; `stored` shows the store with it.
@@ -168,12 +173,7 @@ impl Invariants {
         // Copies of a deleted shard go one by one.
         let row = self.rows.get(&shard);
         if let Some(row) = row.filter(|_| trimmed && !self.deleted.contains(&shard)) {
-            i7_acknowledged::secondaries_have_what_was_trimmed(
-                shard,
-                row,
-                &self.copies,
-                self.now_us,
-            )?;
+            i7_secondaries::reach_the_log(shard, row, &self.copies, self.now_us)?;
         }
         Ok(())
     }
@@ -279,7 +279,7 @@ impl Invariants {
         secondaries: &[CopyId],
     ) -> Checked {
         match self.rows.get(&shard) {
-            Some(row) => i7_acknowledged::counted_copies_have_it(
+            Some(row) => i7_secondaries::counted_copies_have_it(
                 shard,
                 answer,
                 secondaries,
@@ -339,6 +339,11 @@ impl Invariants {
         self.never.told(shard, id, row, &self.copies)
     }
 
+    /// A node sends the request again under another id.
+    pub fn on_sent_anew(&self, shard: ShardId, id: RequestId) -> Checked {
+        i8_once::has_not_run(shard, id, &self.copies)
+    }
+
     /// A subscriber has the new values of what was opened there on its disk, and its application accepts them.
     pub fn on_accepted(&mut self, shard: ShardId, opened: LogPosition, subscriber: SubscriberId) {
         self.consents.accepts(shard, opened, subscriber);
@@ -391,6 +396,7 @@ impl Invariants {
         self.primaries.row_changed(shard, old, &row)?;
         self.reconciled.row_changed(shard, &row);
         i6_committed::promoted_is_in_sync(shard, old, &row)?;
+        i7_secondaries::enter_with_the_log(shard, old, &row, &self.copies)?;
         let since = old.map_or(Epoch::ZERO, |old| old.epoch);
         if row.forced > Some(since) {
             let promoted = row.primary.map(ProcessId::copy);
@@ -399,7 +405,7 @@ impl Invariants {
                 .passed_over(shard, row.epoch, last, &self.branches)?;
         }
         self.committed.members_have_all(shard, &row, &self.copies)?;
-        i7_acknowledged::secondaries_have_what_was_trimmed(shard, &row, &self.copies, self.now_us)?;
+        i7_secondaries::reach_the_log(shard, &row, &self.copies, self.now_us)?;
         self.rows.insert(shard, row);
         self.check_acknowledged(shard)
     }
@@ -428,7 +434,7 @@ impl Invariants {
     pub fn on_all_stopped(&self, shard: ShardId) -> Checked {
         let newest = self.acknowledged.newest(shard);
         match self.rows.get(&shard).filter(|row| row.in_sync.is_none()) {
-            Some(row) => i7_acknowledged::all_copies_have(shard, newest, row, &self.copies),
+            Some(row) => i7_secondaries::all_copies_have(shard, newest, row, &self.copies),
             None => Ok(()),
         }
     }

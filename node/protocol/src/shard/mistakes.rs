@@ -9,6 +9,12 @@ use crate::mutant::Mutant;
 use crate::time::Instant;
 use understudy_proto::{LogPosition, NodeId};
 
+/// Whether the refusal of a repeated call says nothing of its client.
+// in forwarding.rs: if `!needs_another_id(&refusal)` {
+pub fn keeps_its_reason(keeps: bool) -> bool {
+    keeps || Mutant::ExpiredMeansNotRun.on()
+}
+
 // in replica.rs: if `epoch < self.local.promised()` {
 // in replica.rs: if `message.epoch() < promised` {
 pub fn is_below_promise(is_below: bool) -> bool {

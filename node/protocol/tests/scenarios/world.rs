@@ -82,6 +82,7 @@ impl World {
                 delta_records_min: DELTA_RECORDS_MIN,
                 delta_scans_max: DELTA_SCANS_MAX,
                 buffers_records: false,
+                steps: Default::default(),
             },
             machines: BTreeMap::new(),
             network: BTreeMap::new(),

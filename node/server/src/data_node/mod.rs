@@ -278,6 +278,7 @@ fn start(
             delta_records_min: DELTA_RECORDS_MIN,
             delta_scans_max: (DELTA_SCANS_MAX / threads).max(1),
             buffers_records: true,
+            steps: Default::default(),
         },
         database: database.clone(),
         control: control.clone(),

@@ -40,6 +40,7 @@ use understudy_proto::v1::request_log_client::RequestLogClient;
 use understudy_proto::{ClusterId, NodeId, ProcessId, ShardId};
 use understudy_protocol::control::NodeControl;
 use understudy_protocol::features::{self, Feature};
+use understudy_protocol::shard::forwarding::after_repeat;
 use understudy_protocol::store::{StoreError, Stored};
 use understudy_protocol::tables::{Namespace, NodeState};
 use understudy_store::storage::{Database, Writer};
@@ -373,29 +374,7 @@ where
         return Err(Unanswered::Broke(broke).failure());
     }
     let again = answered(left, call()).await;
-    again.map_err(|unanswered| in_doubt(unanswered.failure()))
-}
-
-/// How a call failed that was made once more: what was sent first may have run, or may yet.
-///
-/// What is said of its client may come of that first run, whose outcome is kept no more. Whoever heard the bare reason would send the
-/// request under another id, and it would run twice.
-fn in_doubt(failure: Failure) -> Failure {
-    let about_client = matches!(
-        failure.reason,
-        Reason::RequestExpired | Reason::ClientIdRefused
-    );
-    if !about_client {
-        return Failure {
-            applied: Applied::Unknown,
-            ..failure
-        };
-    }
-    let why = format!(
-        "the connection to the primary broke, and the request may have run; asked again it said: {}",
-        failure.message
-    );
-    Failure::unknown(Reason::PeerUnreachable, why)
+    again.map_err(|unanswered| after_repeat(unanswered.failure()))
 }
 
 /// Why a call that was passed on has no answer.

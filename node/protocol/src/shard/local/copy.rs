@@ -33,6 +33,25 @@ pub struct Settings {
     pub delta_scans_max: usize,
     /// A copy that nobody waits for may buffer records until the next tick.
     pub buffers_records: bool,
+    pub steps: Steps,
+}
+
+/// In what portions work on large things is done. Simulated shards are tiny, and get tiny steps: else nothing would happen between two.
+#[derive(Clone, Copy, Debug)]
+pub struct Steps {
+    /// A log is trimmed by about so many bytes at a time.
+    pub trim_bytes: u64,
+    /// A chunk of a full copy or a delta has about so many.
+    pub chunk_bytes: usize,
+}
+
+impl Default for Steps {
+    fn default() -> Steps {
+        Steps {
+            trim_bytes: 256 * 1024,
+            chunk_bytes: understudy_proto::limits::COPY_CHUNK_BYTES_MAX,
+        }
+    }
 }
 
 /// One copy of one shard, without its role.

@@ -38,7 +38,7 @@ mod uncommitted;
 mod undo;
 mod witness;
 
-pub use copy::{AssignedRole, LocalCopy, Settings, storage_failure};
+pub use copy::{AssignedRole, LocalCopy, Settings, Steps, storage_failure};
 pub use delta::StagedDelta;
 pub use log::LogView;
 pub use newest_range::Allowance;

@@ -27,9 +27,7 @@ use crate::time::Instant;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
-use understudy_proto::limits::{
-    COPY_CHUNK_BYTES_MAX, DELTA_BYTES_MAX, DELTA_ITEMS_PER_STEP, DELTA_READ_BYTES,
-};
+use understudy_proto::limits::{DELTA_BYTES_MAX, DELTA_ITEMS_PER_STEP, DELTA_READ_BYTES};
 use understudy_proto::{CopyId, Epoch, LogPosition, RequestId};
 
 /// A scan that no copy asked for in so many intervals is forgotten.
@@ -484,14 +482,13 @@ impl DeltaScan {
             objects: Vec::new(),
             dedup: Vec::new(),
         };
-        let mut bytes = 0;
+        let (mut bytes, bytes_max) = (0, local.settings().steps.chunk_bytes);
         match &chunk.continues {
             CopyProgress::Objects { after } => {
                 chunk.then = CopyProgress::Dedup { after: None };
                 let mut last = None;
                 for key in after_key(&found.keys, after.as_ref()) {
-                    if bytes >= COPY_CHUNK_BYTES_MAX || chunk.objects.len() >= DELTA_ITEMS_PER_STEP
-                    {
+                    if bytes >= bytes_max || chunk.objects.len() >= DELTA_ITEMS_PER_STEP {
                         chunk.then = CopyProgress::Objects { after: last };
                         break;
                     }
@@ -507,7 +504,7 @@ impl DeltaScan {
                 let from = after.map_or(Bound::Unbounded, Bound::Excluded);
                 let mut last = None;
                 for (id, (size, _)) in found.ids.range((from, Bound::Unbounded)) {
-                    if bytes >= COPY_CHUNK_BYTES_MAX || entries.len() >= DELTA_ITEMS_PER_STEP {
+                    if bytes >= bytes_max || entries.len() >= DELTA_ITEMS_PER_STEP {
                         chunk.then = CopyProgress::Dedup { after: last };
                         break;
                     }

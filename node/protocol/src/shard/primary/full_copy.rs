@@ -24,7 +24,6 @@ use crate::shard::local::LocalCopy;
 use crate::shard::message::{CopyChunk, Message};
 use crate::store::{CopyProgress, StoreError};
 use understudy_proto::LogPosition;
-use understudy_proto::limits::COPY_CHUNK_BYTES_MAX;
 
 /// So many times the log that is kept anyway goes with a full copy. While the copy is under way as much may come again before it is
 /// given up.
@@ -92,11 +91,11 @@ fn next_chunk(
         objects: Vec::new(),
         dedup: Vec::new(),
     };
-    let stored = context.stored;
+    let (stored, bytes_max) = (context.stored, local.settings().steps.chunk_bytes);
     match &chunk.continues {
         CopyProgress::Objects { after } => {
             let after = after.as_deref();
-            let page = stored.objects_after(shard, generation, after, COPY_CHUNK_BYTES_MAX)?;
+            let page = stored.objects_after(shard, generation, after, bytes_max)?;
             chunk.then = match page.items.last() {
                 Some((key, _)) if !page.done => CopyProgress::Objects {
                     after: Some(key.clone()),
@@ -106,7 +105,7 @@ fn next_chunk(
             chunk.objects = page.items;
         }
         CopyProgress::Dedup { after } => {
-            let page = stored.dedup_after(shard, generation, *after, COPY_CHUNK_BYTES_MAX)?;
+            let page = stored.dedup_after(shard, generation, *after, bytes_max)?;
             chunk.then = match page.items.last() {
                 Some((id, _)) if !page.done => CopyProgress::Dedup { after: Some(*id) },
                 _ => CopyProgress::Records,

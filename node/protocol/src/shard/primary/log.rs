@@ -45,7 +45,13 @@ impl Log {
             tail: VecDeque::new(),
             tail_bytes: 0,
             format: context.clients.replication_format(local.shard()),
-            trim_points: TrimPoints::new(base, end, start, context.wall_ms),
+            trim_points: TrimPoints::new(
+                base,
+                end,
+                start,
+                context.wall_ms,
+                local.settings().steps.trim_bytes,
+            ),
             deletions: match local.row().oldest_open_cut.is_some() || local.orphans() > 0 {
                 true => Deletions::after(end),
                 false => Deletions::default(),

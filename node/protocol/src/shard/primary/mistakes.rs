@@ -119,9 +119,13 @@ pub fn everything_committed(everything: LogPosition, known: Option<LogPosition>)
     }
 }
 
-// in commit.rs: && `tracker.durable(*copy) >= earlier`
-pub fn is_near(is_near: bool) -> bool {
-    is_near || Mutant::JudgeMembersByOwnCommit.on()
+/// What a copy has to have at least before it is demanded.
+// in commit.rs: let earlier = std::mem::replace(&mut self.everything, everything).max(`start`);
+pub fn near_at_least(start: LogPosition) -> LogPosition {
+    match Mutant::JudgeMembersByOwnCommit.on() {
+        true => LogPosition::ZERO,
+        false => start,
+    }
 }
 
 // ---- who counts

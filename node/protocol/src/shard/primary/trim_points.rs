@@ -12,8 +12,7 @@ use crate::store::StoreError;
 use std::collections::VecDeque;
 use understudy_proto::{LogPosition, Version};
 
-/// There is one about every so many bytes of log, and every so long; trimming goes from one to the next.
-const POINT_BYTES: u64 = 256 * 1024;
+/// There is one for every step in bytes of log, and every so long; trimming goes from one to the next.
 const POINT_MS: u64 = 10 * 60 * 1_000;
 /// Into so many parts the records divide that are looked at in what was found.
 const PARTS_FOUND: u64 = 16;
@@ -24,6 +23,7 @@ pub struct TrimPoints {
     /// (the record, the bytes of log up to it since this process became primary, the primary's time)
     points: VecDeque<(LogPosition, u64, u64)>,
     bytes: u64,
+    step_bytes: u64,
 }
 
 /// The log as it was when this process became primary.
@@ -49,11 +49,18 @@ struct Place {
 
 impl TrimPoints {
     /// The log goes on with the record `start`. What was found lies after `base`, up to `end`.
-    pub fn new(base: LogPosition, end: LogPosition, start: LogPosition, wall_ms: u64) -> Self {
+    pub fn new(
+        base: LogPosition,
+        end: LogPosition,
+        start: LogPosition,
+        wall_ms: u64,
+        step_bytes: u64,
+    ) -> Self {
         TrimPoints {
             found: FoundLog::new(base, end),
             points: VecDeque::from([(start, 0, wall_ms)]),
             bytes: 0,
+            step_bytes,
         }
     }
 
@@ -69,7 +76,7 @@ impl TrimPoints {
     pub fn note(&mut self, pair: LogPosition, bytes: usize, wall_ms: u64) {
         self.bytes += bytes as u64;
         if self.points.back().is_none_or(|(_, upto, at)| {
-            self.bytes - upto >= POINT_BYTES || wall_ms.saturating_sub(*at) >= POINT_MS
+            self.bytes - upto >= self.step_bytes || wall_ms.saturating_sub(*at) >= POINT_MS
         }) {
             self.points.push_back((pair, self.bytes, wall_ms));
         }

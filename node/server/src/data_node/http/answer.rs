@@ -13,6 +13,7 @@ use understudy_ports::json;
 use understudy_ports::share::BOUND;
 use understudy_proto::failure::{Code, Failure, Reason};
 use understudy_proto::v1;
+use understudy_protocol::shard::forwarding::needs_another_id;
 
 /// A call that failed.
 #[derive(Debug)]
@@ -66,10 +67,7 @@ impl Refused {
 
     /// Another client id may do better.
     pub fn is_about_client(&self) -> bool {
-        matches!(
-            self.failure.reason,
-            Reason::ClientIdRefused | Reason::RequestExpired
-        )
+        needs_another_id(&self.failure)
     }
 
     /// The cluster's time, where it was told.
