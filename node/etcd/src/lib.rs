@@ -31,6 +31,7 @@ pub use function::{ETCD, ETCD_LEASE, EtcdFunctions};
 pub use lease::{TTL_MAX, TTL_MIN, ttl_within_bounds};
 pub use namespace::{COMPACTED, Keys, all_leases, lease_of, to_shard_key, to_user_key};
 pub use range::select;
+pub use transaction::check as check_transaction;
 
 /// Messages, and both ends of the services.
 #[allow(clippy::all, missing_debug_implementations)]

@@ -53,7 +53,9 @@ impl Kv for EtcdServer {
         &self,
         request: Request<pb::TxnRequest>,
     ) -> Result<Response<pb::TxnResponse>, Status> {
-        answered!(self, request, Txn)
+        let who = who(&request)?;
+        let answer = self.transaction(&who, request.into_inner()).await?;
+        Ok(Response::new(answer))
     }
 
     async fn compact(

@@ -18,6 +18,7 @@ mod past;
 mod range;
 mod sessions;
 mod status;
+mod transaction;
 mod watch;
 
 use super::node::Node;
