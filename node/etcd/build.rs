@@ -3,7 +3,13 @@
 use prost::Message;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let files = ["etcd/kv.proto", "etcd/rpc.proto", "etcd/command.proto"];
+    let files = [
+        "etcd/kv.proto",
+        "etcd/rpc.proto",
+        "etcd/lock.proto",
+        "etcd/election.proto",
+        "etcd/command.proto",
+    ];
     for file in files {
         println!("cargo:rerun-if-changed={file}");
     }

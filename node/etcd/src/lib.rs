@@ -42,6 +42,12 @@ pub mod messages {
     pub mod etcdserverpb {
         tonic::include_proto!("etcdserverpb");
     }
+    pub mod v3lockpb {
+        tonic::include_proto!("v3lockpb");
+    }
+    pub mod v3electionpb {
+        tonic::include_proto!("v3electionpb");
+    }
     pub mod understudy {
         pub mod etcd {
             tonic::include_proto!("understudy.etcd");

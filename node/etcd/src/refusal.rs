@@ -63,6 +63,7 @@ refusals! {
     NO_SPACE = 8, "etcdserver: mvcc: database space exceeded";
     TIMEOUT = 14, "etcdserver: request timed out";
     NO_LEADER = 14, "etcdserver: no leader";
+    STOPPED = 14, "etcdserver: server stopped";
     NOT_CAPABLE = 14, "etcdserver: not capable";
     AUTH_NOT_ENABLED = 9, "etcdserver: authentication is not enabled";
     PERMISSION_DENIED = 7, "etcdserver: permission denied";

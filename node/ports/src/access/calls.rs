@@ -109,7 +109,7 @@ const PACKAGE: &str = "/understudy.v1.";
 /// Below it the store is served over HTTP.
 const HTTP: &str = "/v1/";
 /// etcd's services, and the same over HTTP.
-const ETCD: [&str; 2] = ["/etcdserverpb.", "/v3/"];
+const ETCD: [&str; 4] = ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb.", "/v3/"];
 
 /// Health, reflection and what describes the store ask for nothing. Nor does what nobody serves.
 pub fn needs(path: &str) -> Needs {
@@ -134,6 +134,7 @@ mod tests {
     fn a_call_is_known_by_its_path() {
         assert_eq!(needs("/understudy.v1.Cluster/Status"), Cluster(Read));
         assert_eq!(needs("/etcdserverpb.KV/Put"), Content);
+        assert_eq!(needs("/v3lockpb.Lock/Lock"), Content);
         assert_eq!(needs("/grpc.health.v1.Health/Check"), Needs::Nothing);
     }
 }

@@ -1,11 +1,13 @@
 //! Programs that speak etcd v3: the same calls at a real etcd and here, with the same answers.
 //!
-//! `calls.txt` has the calls, and below each what etcd answers. Here any of three nodes is asked. Where there is a program `etcd`, it is asked
+//! `calls.txt` has the calls, `json.txt` those over HTTP, and below each what etcd answers. Here any of three nodes is asked. Where there is a program `etcd`, it is asked
 //! as well, so that the file tells the truth; with `UNDERSTUDY_REWRITE=1` its answers are written into it.
 
 mod answers;
 mod calls;
+mod json;
 mod lists;
+mod locks;
 mod real;
 mod watches;
 
@@ -17,17 +19,16 @@ use tokio::time::{sleep, timeout};
 use understudy_client::v1::{NamespacePolicy, namespace_policy::Mode};
 use understudy_client::{Client, Settings};
 
-const CALLS: &str = "tests/servers/etcd/calls.txt";
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The file with what these servers answer.
-async fn told_anew(file: &str, caller: &mut Caller) -> String {
+async fn told_anew(file: &str, mut call: impl AsyncFnMut(&str) -> String) -> String {
     let mut told = String::new();
     for line in file.lines().filter(|line| !line.starts_with("    ")) {
         told += line;
         told += "\n";
         if !line.is_empty() && !line.starts_with('#') {
-            let answer = timeout(PATIENCE, caller.call(line)).await;
+            let answer = timeout(PATIENCE, call(line)).await;
             let answer = answer.unwrap_or_else(|_| panic!("no answer to: {line}"));
             for line in answer.lines() {
                 told += &format!("    {line}\n");
@@ -77,21 +78,16 @@ async fn enable(addresses: &[String]) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn every_call_is_answered_as_by_etcd() {
-    let mut expected = std::fs::read_to_string(CALLS).unwrap();
+/// `calls`: makes those of the file at these servers, and gives it with their answers.
+async fn is_answered_as_by_etcd(file: &str, calls: impl AsyncFn(&str, &[String]) -> String) {
+    let file = Path::new("tests/servers/etcd").join(file);
+    let mut expected = std::fs::read_to_string(&file).unwrap();
     match real::Etcd::start().await {
-        None => {
-            println!("there is no program `etcd` here, so only the recorded answers are compared")
-        }
+        None => println!("there is no etcd 3.5 here, so only the recorded answers are compared"),
         Some(etcd) => {
-            let told = told_anew(
-                &expected,
-                &mut Caller::new(std::slice::from_ref(&etcd.address)),
-            )
-            .await;
+            let told = calls(&expected, std::slice::from_ref(&etcd.address)).await;
             if std::env::var_os("UNDERSTUDY_REWRITE").is_some() {
-                std::fs::write(Path::new(CALLS), &told).unwrap();
+                std::fs::write(&file, &told).unwrap();
                 expected.clone_from(&told);
             }
             compare("etcd", &expected, &told);
@@ -100,8 +96,30 @@ async fn every_call_is_answered_as_by_etcd() {
     let folder = tempfile::tempdir().unwrap();
     run(folder.path(), async |addresses, _| {
         enable(&addresses[..]).await;
-        let told = told_anew(&expected, &mut Caller::new(&addresses[1..])).await;
-        compare("Understudy", &expected, &told);
+        compare(
+            "Understudy",
+            &expected,
+            &calls(&expected, &addresses[1..]).await,
+        );
     })
     .await;
+}
+
+async fn over_http(file: &str, addresses: &[String]) -> String {
+    let mut poster = json::Poster::new(addresses);
+    told_anew(file, async |line| poster.call(line).await).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_call_is_answered_as_by_etcd() {
+    is_answered_as_by_etcd("calls.txt", async |file, addresses| {
+        let mut caller = Caller::new(addresses);
+        told_anew(file, async |line| caller.call(line).await).await
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_over_http_are_answered_as_by_etcd() {
+    is_answered_as_by_etcd("json.txt", over_http).await;
 }

@@ -13,8 +13,12 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// `None`: there is no such program.
+    /// `None`: there is no such program, or one of another version than the one that is spoken here.
     pub async fn start() -> Option<Etcd> {
+        let version = Command::new("etcd").arg("--version").output().ok()?;
+        if !version.stdout.starts_with(b"etcd Version: 3.5.") {
+            return None;
+        }
         let folder = tempfile::tempdir().unwrap();
         let free = || TcpListener::bind("127.0.0.1:0").unwrap();
         let (clients, peers) = (free(), free());
@@ -37,7 +41,7 @@ impl Etcd {
                 &urls[1],
             ])
             .args(["--initial-cluster", &format!("default={}", urls[1])])
-            .args(["--log-level", "error"])
+            .args(["--log-level", "error", "--unsafe-no-fsync"])
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()

@@ -19,6 +19,8 @@ use understudy_etcd::messages::etcdserverpb::cluster_server::Cluster;
 use understudy_etcd::messages::etcdserverpb::kv_server::Kv;
 use understudy_etcd::messages::etcdserverpb::lease_server::Lease;
 use understudy_etcd::messages::etcdserverpb::maintenance_server::Maintenance;
+use understudy_etcd::messages::v3electionpb::election_server::Election;
+use understudy_etcd::messages::v3lockpb::lock_server::Lock;
 use understudy_etcd::refusal;
 use understudy_ports::access::Who;
 use understudy_proto::failure::{Failure, Reason};
@@ -116,10 +118,17 @@ pub fn router(server: EtcdServer) -> Router {
         "/v3/maintenance/status" => Maintenance::status;
         "/v3/maintenance/alarm" => Maintenance::alarm;
         "/v3/maintenance/defragment" => Maintenance::defragment;
+        "/v3/lock/lock" => Lock::lock;
+        "/v3/lock/unlock" => Lock::unlock;
+        "/v3/election/campaign" => Election::campaign;
+        "/v3/election/proclaim" => Election::proclaim;
+        "/v3/election/leader" => Election::leader;
+        "/v3/election/resign" => Election::resign;
     }
     router
         .route("/v3/lease/keepalive", post(keep_alive))
         .route("/v3/watch", post(watch))
+        .route("/v3/election/observe", post(observe))
         .route("/v3/auth/authenticate", post(authenticate))
         .route("/version", get(version))
         .route("/health", get(health))
@@ -154,6 +163,15 @@ async fn watch(
     let incoming = futures::stream::iter([Ok(asked)]);
     let watched = server.watch_for(who(caller)?, Box::pin(incoming), false);
     Ok(documents(watched.await?))
+}
+
+async fn observe(
+    State(server): State<EtcdServer>,
+    caller: Caller,
+    body: Bytes,
+) -> Result<Response, Refused> {
+    let observed = server.observe(caller.asks(read(&body)?)).await?;
+    Ok(documents(observed.into_inner()))
 }
 
 async fn authenticate() -> Refused {

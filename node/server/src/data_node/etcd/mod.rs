@@ -2,19 +2,23 @@
 //!
 //! What changes or compares something is worked out by the primary of the namespace's one shard, by `understudy-etcd`. Any node takes a
 //! call and passes it on there (`ask`). `range` reads, `pages` and `past` what is large or older; `watch` tells what changes; `leases` knows, at
-//! the node of the primary, what nobody renewed, and `ending` ends it. `kv`, `lease` and `cluster` are the services, `gateway` the same with JSON.
+//! the node of the primary, what nobody renewed, and `ending` ends it. `queue` has those who wait for a lock or to lead.
+//! The other files are services, and `gateway` the same with JSON.
 
 mod answer;
 mod ask;
 mod cluster;
+mod election;
 pub mod ending;
 pub mod gateway;
 mod kv;
 mod lease;
 pub mod leases;
+mod lock;
 mod object;
 mod pages;
 mod past;
+mod queue;
 mod range;
 mod sessions;
 mod status;
@@ -28,7 +32,7 @@ use past::Pasts;
 use sessions::Sessions;
 use std::sync::Arc;
 use tonic::service::RoutesBuilder;
-use understudy_etcd::messages::etcdserverpb as pb;
+use understudy_etcd::messages::{etcdserverpb as pb, v3electionpb, v3lockpb};
 use understudy_proto::LogPosition;
 use understudy_proto::limits::{INTERNAL_MESSAGE_BYTES_MAX, PUBLIC_MESSAGE_BYTES_MAX};
 
@@ -74,7 +78,9 @@ impl EtcdServer {
             pb::lease_server::LeaseServer<EtcdServer>,
             pb::watch_server::WatchServer<EtcdServer>,
             pb::cluster_server::ClusterServer<EtcdServer>,
-            pb::maintenance_server::MaintenanceServer<EtcdServer>
+            pb::maintenance_server::MaintenanceServer<EtcdServer>,
+            v3lockpb::lock_server::LockServer<EtcdServer>,
+            v3electionpb::election_server::ElectionServer<EtcdServer>
         );
     }
 

@@ -97,6 +97,20 @@ impl Watch for EtcdServer {
 pub type Incoming = Pin<Box<dyn Stream<Item = Result<WatchRequest, Status>> + Send>>;
 
 impl EtcdServer {
+    /// For a service that waits for something.
+    pub(super) async fn watch_these(
+        &self,
+        who: &Who,
+        watches: Vec<WatchCreateRequest>,
+    ) -> Result<WatchOut, Status> {
+        let asked = watches.into_iter().map(|watch| {
+            let request_union = Some(RequestUnion::CreateRequest(watch));
+            Ok(WatchRequest { request_union })
+        });
+        let incoming = Box::pin(futures::stream::iter(asked));
+        self.watch_for(who.clone(), incoming, false).await
+    }
+
     /// What is told to whoever asks for these watches.
     pub(super) async fn watch_for(
         &self,

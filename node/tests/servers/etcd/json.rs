@@ -1,0 +1,115 @@
+//! The calls of a transcript over HTTP, one a line, each at the next of some servers.
+//!
+//! A line is `[USER] PATH BODY`, with a path below `/v3/`. `<text>` stands for its base64, and `LEADER` for what the last campaign gave. A
+//! user shows the token that he got last, or else his name as one. Of a stream the first document is told. Headers, revisions, tokens and
+//! hashes are left out.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::Value;
+use std::collections::HashMap;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+
+const LEFT_OUT: [&str; 7] = [
+    "header",
+    "create_revision",
+    "mod_revision",
+    "rev",
+    "token",
+    "hash",
+    "compact_revision",
+];
+const BYTES: [&str; 5] = ["key", "keys", "value", "range_end", "name"];
+
+pub struct Poster {
+    servers: Vec<String>,
+    calls: usize,
+    tokens: HashMap<String, String>,
+    leader: String,
+}
+
+impl Poster {
+    pub fn new(addresses: &[String]) -> Poster {
+        Poster {
+            servers: addresses.to_vec(),
+            calls: 0,
+            tokens: HashMap::new(),
+            leader: String::new(),
+        }
+    }
+
+    pub async fn call(&mut self, line: &str) -> String {
+        let (head, body) = line.split_at(line.find('{').expect("a body"));
+        let (user, path) = head.trim().split_once(' ').unwrap_or(("", head.trim()));
+        let body = with_base64(&body.replace("LEADER", &self.leader));
+        self.calls += 1;
+        let server = &self.servers[self.calls % self.servers.len()];
+        let token = self.tokens.get(user).map_or(user, String::as_str);
+        let (status, mut answer) = post(server, path, token, &body).await;
+        if let Some(token) = answer["token"].as_str() {
+            let asked: Value = serde_json::from_str(&body).unwrap();
+            let name = asked["name"].as_str().unwrap();
+            self.tokens.insert(name.to_string(), token.to_string());
+        }
+        if answer["leader"].is_object() {
+            self.leader = answer["leader"].to_string();
+        }
+        if let Some(text) = answer["message"].as_str() {
+            return format!("{status}, code {}: {text}", answer["code"]);
+        }
+        make_plain(&mut answer, false);
+        answer.sort_all_objects();
+        answer.to_string()
+    }
+}
+
+/// The status, and the first document. HTTP/1.0 has no chunks.
+async fn post(server: &str, path: &str, token: &str, body: &str) -> (String, Value) {
+    let shown = match token {
+        "" => String::new(),
+        token => format!("authorization: {token}\r\n"),
+    };
+    let length = body.len();
+    let asked = format!(
+        "POST /v3/{path} HTTP/1.0\r\nhost: {server}\r\n{shown}content-length: {length}\r\n\r\n{body}"
+    );
+    let mut connection = TcpStream::connect(server).await.unwrap();
+    connection.write_all(asked.as_bytes()).await.unwrap();
+    let mut lines = BufReader::new(connection).lines();
+    let mut next = async || lines.next_line().await.unwrap().expect("a whole answer");
+    let status = next().await.split(' ').nth(1).unwrap().to_string();
+    while !next().await.is_empty() {}
+    let text = next().await;
+    let document = serde_json::from_str(&text);
+    (
+        status,
+        document.unwrap_or_else(|_| panic!("{path}: {text}")),
+    )
+}
+
+fn with_base64(body: &str) -> String {
+    let parts = body.split(['<', '>']).enumerate();
+    let parts = parts.map(|(place, part)| match place % 2 {
+        0 => part.to_string(),
+        _ => format!("\"{}\"", STANDARD.encode(part.replace("\\0", "\0"))),
+    });
+    parts.collect()
+}
+
+fn make_plain(value: &mut Value, is_bytes: bool) {
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|name, _| !LEFT_OUT.contains(&name.as_str()));
+            for (name, value) in fields {
+                make_plain(value, BYTES.contains(&name.as_str()));
+            }
+        }
+        Value::Array(all) => all.iter_mut().for_each(|each| make_plain(each, is_bytes)),
+        Value::String(text) if is_bytes => {
+            let bytes = STANDARD.decode(&*text).unwrap();
+            *text = format!("<{}>", bytes.escape_ascii());
+        }
+        _ => {}
+    }
+}
