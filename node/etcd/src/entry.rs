@@ -111,6 +111,20 @@ pub fn number(object: &Object) -> Option<i64> {
     }
 }
 
+/// The message that stands in an object of this package's own.
+pub fn message<M: prost::Message + Default>(key: &Bytes, object: &Object) -> Result<M, Failure> {
+    let decoded = match object.component(b"").map(|plain| &plain.value) {
+        Some(Value::Data(bytes)) => M::decode(bytes.clone()).ok(),
+        _ => None,
+    };
+    decoded.ok_or_else(|| {
+        let key = key.escape_ascii();
+        let why =
+            format!("{key} holds what no etcd client wrote; delete it with `understudy delete`");
+        Failure::no(Reason::NotAllowed, why)
+    })
+}
+
 fn read(facts: &Bytes) -> Result<(i64, i64, i64), Malformed> {
     let mut reader = Reader::new(facts.clone());
     let mut next = || reader.varint().map(|number| number as i64);

@@ -7,7 +7,7 @@ use crate::refusal::{self, Stop};
 use crate::state::Working;
 use crate::transaction::{check as check_transaction, transaction};
 use crate::write::{check_put, delete_range, may_put, put};
-use crate::{lease, range};
+use crate::{alarm, lease, range};
 use bytes::Bytes;
 use prost::Message;
 use understudy_proto::failure::Failure;
@@ -91,6 +91,7 @@ fn run(state: &mut Working<'_>, asked: &Kind) -> Result<Answered, Stop> {
             Answered::Txn(transaction(state, asked)?)
         }
         Kind::Compact(asked) => Answered::Compact(lease::compact(state, asked)?),
+        Kind::Alarm(asked) => Answered::Alarm(alarm::alarm(state, asked)?),
         Kind::Grant(asked) => Answered::Grant(lease::grant(state, asked)?),
         Kind::Revoke(asked) => lease::revoke(state, asked.id)?,
         Kind::Expire(expiry) => lease::expire(state, expiry)?,

@@ -6,9 +6,10 @@
 //! - `namespace` says under which keys what stands, `entry` what an object is for etcd's clients.
 //! - `event` is what watchers are told of a change.
 //! - `range` finds and sorts, `write` puts and deletes, `transaction` compares and puts these together (`overlap` refuses what would
-//!   write a key twice), `lease` has leases and the compacted revision.
+//!   write a key twice), `lease` has leases and the compacted revision, `alarm` the alarms.
 //! - `refusal` has etcd's errors, to the letter.
 
+mod alarm;
 mod entry;
 mod event;
 mod function;

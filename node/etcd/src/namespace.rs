@@ -6,6 +6,7 @@
 //! | `fe l ID` | a lease: its time to live in seconds, as decimal digits |
 //! | `fe k ID KEY` | nothing: the lease has this key |
 //! | `fe c` | the compacted revision, as decimal digits |
+//! | `fe n` | the alarms, as an `AlarmResponse` |
 //!
 //! So a native client finds what etcd's clients write under the same keys, and these do not see what stands below `fe`.
 
@@ -17,6 +18,8 @@ const OWN: u8 = 0xfe;
 
 /// Where the compacted revision stands.
 pub const COMPACTED: &[u8] = &[OWN, b'c'];
+/// Where the alarms stand.
+pub const ALARMS: &[u8] = &[OWN, b'n'];
 /// Before the ids of all leases.
 const LEASES: &[u8] = &[OWN, b'l'];
 /// After these.

@@ -2,10 +2,11 @@
 //!
 //! etcd lets a transaction read what it wrote before, and compares with what was there at the beginning: so both are kept apart.
 
-use crate::entry::{Entry, number};
+use crate::entry::{Entry, message, number};
 use crate::namespace::{Keys, lease_key};
 use crate::refusal::Stop;
 use bytes::Bytes;
+use prost::Message;
 use std::collections::BTreeMap;
 use understudy_protocol::computed::State;
 use understudy_protocol::object::Object;
@@ -60,6 +61,17 @@ impl<'a> Working<'a> {
     /// Of this package's own.
     pub fn own(&mut self, key: &Bytes) -> Result<Option<Object>, Stop> {
         Ok(self.found.get(key)?)
+    }
+
+    /// The same where it holds a message.
+    pub fn own_message<M: Message + Default>(&mut self, key: &Bytes) -> Result<Option<M>, Stop> {
+        let found = self.own(key)?;
+        Ok(found.map(|object| message(key, &object)).transpose()?)
+    }
+
+    pub fn write_message(&mut self, key: Bytes, message: &impl Message) {
+        let value = message.encode_to_vec().into();
+        self.write_own(Op::Put { key, value });
     }
 
     pub fn own_range(&mut self, from: &[u8], to: &[u8]) -> Result<Vec<(Bytes, Object)>, Stop> {

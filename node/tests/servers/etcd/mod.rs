@@ -8,7 +8,9 @@ mod calls;
 mod json;
 mod lists;
 mod locks;
+mod maintenance;
 mod real;
+mod refusals;
 mod watches;
 
 use crate::nodes::run;
@@ -57,19 +59,26 @@ fn compare(who: &str, expected: &str, told: &str) {
     assert_eq!(told.lines().count(), expected.lines().count(), "{who}");
 }
 
-/// Makes the namespace, and waits until it answers.
-async fn enable(addresses: &[String]) {
+async fn native(addresses: &[String]) -> Client {
     let settings = Settings {
         deadline: PATIENCE,
         ..Settings::default()
     };
     let servers: Vec<String> = addresses.iter().map(|a| format!("http://{a}")).collect();
-    let client = Client::connect_with(servers, settings).await.unwrap();
+    Client::connect_with(servers, settings).await.unwrap()
+}
+
+/// Makes the namespace, and waits until it answers.
+async fn enable(addresses: &[String]) {
     let policy = NamespacePolicy {
         mode: Mode::InSync.into(),
         shards: 1,
         ..NamespacePolicy::default()
     };
+    make(&native(addresses).await, policy).await;
+}
+
+async fn make(client: &Client, policy: NamespacePolicy) {
     let cluster = client.cluster();
     let made = cluster.create_namespace("etcd", policy, false).await;
     made.unwrap();

@@ -1,7 +1,7 @@
 //! The same services as JSON over HTTP, as etcd's gateway has them below `/v3/`. A stream is one document after the other.
 
 use super::EtcdServer;
-use super::cluster::VERSION;
+use super::maintenance::VERSION;
 use crate::data_node::http::Caller;
 use axum::Router;
 use axum::body::Body;
@@ -115,9 +115,16 @@ pub fn router(server: EtcdServer) -> Router {
         "/v3/lease/timetolive" | "/v3/kv/lease/timetolive" => Lease::lease_time_to_live;
         "/v3/lease/leases" | "/v3/kv/lease/leases" => Lease::lease_leases;
         "/v3/cluster/member/list" => Cluster::member_list;
+        "/v3/cluster/member/add" => Cluster::member_add;
+        "/v3/cluster/member/remove" => Cluster::member_remove;
+        "/v3/cluster/member/update" => Cluster::member_update;
+        "/v3/cluster/member/promote" => Cluster::member_promote;
         "/v3/maintenance/status" => Maintenance::status;
         "/v3/maintenance/alarm" => Maintenance::alarm;
         "/v3/maintenance/defragment" => Maintenance::defragment;
+        "/v3/maintenance/hash" => Maintenance::hash;
+        "/v3/maintenance/hashkv" => Maintenance::hash_kv;
+        "/v3/maintenance/transfer-leadership" => Maintenance::move_leader;
         "/v3/lock/lock" => Lock::lock;
         "/v3/lock/unlock" => Lock::unlock;
         "/v3/election/campaign" => Election::campaign;

@@ -15,6 +15,7 @@ mod kv;
 mod lease;
 pub mod leases;
 mod lock;
+mod maintenance;
 mod object;
 mod pages;
 mod past;

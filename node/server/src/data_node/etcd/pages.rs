@@ -61,7 +61,8 @@ impl EtcdServer {
         asked: &RangeRequest,
     ) -> Result<RangeResponse, Status> {
         let told = |failure: Failure| failed(&failure);
-        let newest = self.newest(who).await.map_err(told)?;
+        let head = self.head(who).await.map_err(told)?;
+        let newest = head.at;
         let revision = match asked.revision {
             revision if revision > newest.version.0 as i64 => {
                 return Err(status(refusal::FUTURE_REVISION));
@@ -69,7 +70,7 @@ impl EtcdServer {
             revision if revision > 0 => revision,
             _ => newest.version.0 as i64,
         };
-        if revision < self.compacted(who).await.map_err(told)? {
+        if revision < head.compacted {
             return Err(status(refusal::COMPACTED));
         }
         let keys = Keys::new(&asked.key, &asked.range_end);

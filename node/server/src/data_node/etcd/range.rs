@@ -20,6 +20,21 @@ use understudy_proto::v1::follow_request::View;
 use understudy_proto::v1::request_log_server::RequestLog;
 use understudy_proto::{LogPosition, v1};
 
+/// How the namespace stands, at one moment.
+#[derive(Clone, Copy, Debug)]
+pub struct Head {
+    /// The newest record that somebody was told of.
+    pub at: LogPosition,
+    /// The revision up to which somebody gave up what was there before.
+    pub compacted: i64,
+}
+
+impl Head {
+    pub fn revision(&self) -> i64 {
+        self.at.version.0 as i64
+    }
+}
+
 impl EtcdServer {
     pub(super) async fn read_range(
         &self,
@@ -75,6 +90,7 @@ impl EtcdServer {
         key: &Bytes,
         level: v1::ReadLevel,
     ) -> Result<(Option<v1::Object>, LogPosition), Failure> {
+        self.check_namespace().await?;
         let asked = v1::ReadRequest {
             namespace: NAMESPACE.to_string(),
             keys: vec![key.clone()],
@@ -91,17 +107,16 @@ impl EtcdServer {
 
     /// The newest revision that somebody was told of.
     pub(super) async fn newest(&self, who: &Who) -> Result<LogPosition, Failure> {
-        let key = Bytes::from_static(COMPACTED);
-        Ok(self.read(who, &key, v1::ReadLevel::Primary).await?.1)
+        Ok(self.head(who).await?.at)
     }
 
-    /// The revision up to which somebody gave up what was there before.
-    pub(super) async fn compacted(&self, who: &Who) -> Result<i64, Failure> {
+    pub(super) async fn head(&self, who: &Who) -> Result<Head, Failure> {
         let key = Bytes::from_static(COMPACTED);
-        let (found, _) = self.read(who, &key, v1::ReadLevel::Primary).await?;
+        let (found, at) = self.read(who, &key, v1::ReadLevel::Primary).await?;
         let digits = found.as_ref().and_then(side_of).map(|side| side.value);
         let number = digits.and_then(|digits| std::str::from_utf8(&digits).ok()?.parse().ok());
-        Ok(number.unwrap_or(0))
+        let compacted = number.unwrap_or(0);
+        Ok(Head { at, compacted })
     }
 
     /// The log from a version on.

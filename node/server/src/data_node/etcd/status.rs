@@ -14,6 +14,12 @@ pub fn refused(refusal: Refusal) -> Status {
     Status::new(Code::from_i32(refusal.code), refusal.text)
 }
 
+/// What Understudy does in another way, and how.
+pub fn not_here(what: &str) -> Status {
+    let text = refusal::NOT_CAPABLE.text;
+    Status::unavailable(format!("{text}: {what}"))
+}
+
 /// What etcd has no word for is told in ours: one line that says what to do.
 pub fn failed(failure: &Failure) -> Status {
     match failure.reason {

@@ -329,8 +329,8 @@ impl WatchStream {
 
     /// Tells a new watch what it missed, up to where the others are. False: that is not kept any more.
     async fn tell_past(&mut self, id: i64, watch: &Watching) -> Result<bool, Ended> {
-        let compacted = match self.server.compacted(&self.who).await {
-            Ok(compacted) => compacted,
+        let compacted = match self.server.head(&self.who).await {
+            Ok(head) => head.compacted,
             Err(failure) => {
                 return self
                     .end(super::status::failed(&failure))

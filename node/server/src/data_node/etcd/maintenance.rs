@@ -1,0 +1,143 @@
+//! The service `Maintenance`: how the namespace is. For snapshots and another primary there are Understudy's own commands.
+
+use super::kv::answered;
+use super::status::{failed, not_here};
+use super::{EtcdServer, NAMESPACE};
+use bytes::Bytes;
+use futures::Stream;
+use prost::Message;
+use std::pin::Pin;
+use tonic::{Request, Response, Status};
+use understudy_etcd::messages::answer::Kind as Answered;
+use understudy_etcd::messages::command::Kind;
+use understudy_etcd::messages::etcdserverpb as pb;
+use understudy_etcd::messages::etcdserverpb::maintenance_server::Maintenance;
+use understudy_ports::access::{Who, who};
+
+/// As whose protocol this is: clients read what a server can from its version.
+pub const VERSION: &str = "3.5.16";
+/// Keys that are read at once for a hash.
+const HASHED_AT_ONCE: i64 = 500;
+
+impl EtcdServer {
+    fn primary(&self) -> u64 {
+        let directory = self.node.directory.read();
+        let namespace = directory.namespace(NAMESPACE);
+        let shard = namespace.and_then(|namespace| namespace.shard(0));
+        let primary = shard.and_then(|shard| directory.primary(shard));
+        primary.map_or(0, |primary| primary.0)
+    }
+
+    /// Of all keys as they were at a revision, by default the newest. Every node reads them at the primary, so this tells whether keys
+    /// changed, and not whether copies differ: `understudy cluster verify` does that.
+    async fn hash_keys(&self, who: &Who, revision: i64) -> Result<pb::HashKvResponse, Status> {
+        let head = self.head(who).await.map_err(|failure| failed(&failure))?;
+        let mut page = pb::RangeRequest {
+            key: Bytes::from_static(&[0]),
+            range_end: Bytes::from_static(&[0]),
+            limit: HASHED_AT_ONCE,
+            revision: if revision > 0 {
+                revision
+            } else {
+                head.revision()
+            },
+            ..pb::RangeRequest::default()
+        };
+        let mut hash = 0;
+        loop {
+            let found = self.read_pages(who, &page).await?;
+            for kv in &found.kvs {
+                hash = crc32c::crc32c_append(hash, &kv.encode_length_delimited_to_vec());
+            }
+            match found.kvs.last().filter(|_| found.more) {
+                Some(last) => page.key = [&last.key[..], &[0]].concat().into(),
+                None => break,
+            }
+        }
+        Ok(pb::HashKvResponse {
+            header: self.header(head.at),
+            hash,
+            compact_revision: if head.compacted > 0 {
+                head.compacted
+            } else {
+                -1
+            },
+        })
+    }
+}
+
+#[tonic::async_trait]
+impl Maintenance for EtcdServer {
+    async fn alarm(
+        &self,
+        request: Request<pb::AlarmRequest>,
+    ) -> Result<Response<pb::AlarmResponse>, Status> {
+        answered!(self, request, Alarm)
+    }
+
+    async fn status(
+        &self,
+        request: Request<pb::StatusRequest>,
+    ) -> Result<Response<pb::StatusResponse>, Status> {
+        let who = who(&request)?;
+        who.asks_for_each();
+        let at = self
+            .newest(&who)
+            .await
+            .map_err(|failure| failed(&failure))?;
+        let header = self.header(at);
+        let term = header.as_ref().map_or(0, |header| header.raft_term);
+        Ok(Response::new(pb::StatusResponse {
+            header,
+            version: VERSION.to_string(),
+            leader: self.primary(),
+            raft_index: at.version.0,
+            raft_term: term,
+            raft_applied_index: at.version.0,
+            ..pb::StatusResponse::default()
+        }))
+    }
+
+    async fn defragment(
+        &self,
+        request: Request<pb::DefragmentRequest>,
+    ) -> Result<Response<pb::DefragmentResponse>, Status> {
+        who(&request)?.asks_for_each();
+        // The store frees room by itself. etcd's answer has no header.
+        Ok(Response::new(pb::DefragmentResponse::default()))
+    }
+
+    async fn hash(
+        &self,
+        request: Request<pb::HashRequest>,
+    ) -> Result<Response<pb::HashResponse>, Status> {
+        let pb::HashKvResponse { header, hash, .. } = self.hash_keys(&who(&request)?, 0).await?;
+        Ok(Response::new(pb::HashResponse { header, hash }))
+    }
+
+    async fn hash_kv(
+        &self,
+        request: Request<pb::HashKvRequest>,
+    ) -> Result<Response<pb::HashKvResponse>, Status> {
+        let (who, revision) = (who(&request)?, request.get_ref().revision);
+        Ok(Response::new(self.hash_keys(&who, revision).await?))
+    }
+
+    type SnapshotStream = Pin<Box<dyn Stream<Item = Result<pb::SnapshotResponse, Status>> + Send>>;
+
+    async fn snapshot(
+        &self,
+        request: Request<pb::SnapshotRequest>,
+    ) -> Result<Response<Self::SnapshotStream>, Status> {
+        who(&request)?.asks_for_each();
+        Err(Status::unimplemented("use `understudy backup`"))
+    }
+
+    async fn move_leader(
+        &self,
+        request: Request<pb::MoveLeaderRequest>,
+    ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
+        who(&request)?.asks_for_each();
+        Err(not_here("use `understudy cluster transfer`"))
+    }
+}

@@ -1,0 +1,48 @@
+//! Hashes, which are not those of an etcd.
+
+use super::calls::Caller;
+use super::enable;
+use crate::nodes::run;
+use tonic::{Code, Status};
+use understudy_etcd::messages::etcdserverpb::maintenance_client::MaintenanceClient;
+use understudy_etcd::messages::etcdserverpb::{HashKvRequest, HashKvResponse};
+
+async fn hash(caller: &mut Caller, revision: i64) -> Result<HashKvResponse, Status> {
+    let mut client = MaintenanceClient::new(caller.next());
+    Ok(client
+        .hash_kv(HashKvRequest { revision })
+        .await?
+        .into_inner())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hash_is_of_all_keys_at_a_revision() {
+    let folder = tempfile::tempdir().unwrap();
+    run(folder.path(), async |addresses, _| {
+        enable(&addresses[..]).await;
+        let mut caller = Caller::new(&addresses[1..]);
+        // More than are read at once.
+        for part in 0..6 {
+            let puts: Vec<String> = (0..100).map(|key| format!("put {part}/{key} v")).collect();
+            caller.call(&format!("txn ? {}", puts.join(";"))).await;
+        }
+        let before = hash(&mut caller, 0).await.unwrap();
+        assert_eq!(before.compact_revision, -1);
+        let then = before.header.unwrap().revision;
+        caller.call("put 5/99 other").await;
+        for _ in 0..3 {
+            assert_ne!(hash(&mut caller, 0).await.unwrap().hash, before.hash);
+            assert_eq!(hash(&mut caller, then).await.unwrap().hash, before.hash);
+        }
+        caller.call("compact r7").await;
+        for revision in [then, i64::MAX] {
+            assert_eq!(
+                hash(&mut caller, revision).await.unwrap_err().code(),
+                Code::OutOfRange
+            );
+        }
+        let compacted = hash(&mut caller, 0).await.unwrap().compact_revision;
+        assert_eq!(compacted, caller.revisions.parse("r7"));
+    })
+    .await;
+}
