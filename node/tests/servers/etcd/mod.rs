@@ -5,12 +5,14 @@
 
 mod answers;
 mod calls;
+mod failover;
 mod json;
 mod lists;
 mod locks;
 mod maintenance;
 mod real;
 mod refusals;
+mod watcher;
 mod watches;
 
 use crate::nodes::run;

@@ -1,71 +1,14 @@
 //! Watches while others write, and leases that nobody renews.
 
 use super::calls::Caller;
-use super::{PATIENCE, enable};
+use super::enable;
+use super::watcher::{Watcher, everything};
 use crate::nodes::run;
 use bytes::Bytes;
 use std::time::Duration;
-use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::Streaming;
-use tonic::transport::Channel;
+use tokio::time::sleep;
 use understudy_etcd::messages::etcdserverpb as pb;
-use understudy_etcd::messages::etcdserverpb::watch_client::WatchClient;
 use understudy_etcd::messages::etcdserverpb::watch_request::RequestUnion;
-
-struct Watcher {
-    say: mpsc::Sender<pb::WatchRequest>,
-    heard: Streaming<pb::WatchResponse>,
-}
-
-impl Watcher {
-    async fn begin(server: Channel) -> Watcher {
-        let (say, said) = mpsc::channel(4);
-        let mut client = WatchClient::new(server);
-        // etcd answers nothing before it was asked something.
-        let asked = pb::WatchProgressRequest {};
-        let request_union = Some(RequestUnion::ProgressRequest(asked));
-        say.send(pb::WatchRequest { request_union }).await.unwrap();
-        let heard = client
-            .watch(ReceiverStream::new(said))
-            .await
-            .unwrap()
-            .into_inner();
-        Watcher { say, heard }
-    }
-
-    async fn ask(&self, asked: RequestUnion) {
-        let request_union = Some(asked);
-        self.say
-            .send(pb::WatchRequest { request_union })
-            .await
-            .unwrap();
-    }
-
-    async fn create(&mut self, asked: pb::WatchCreateRequest) -> pb::WatchResponse {
-        self.ask(RequestUnion::CreateRequest(asked)).await;
-        let created = self.next().await;
-        assert!(created.created, "{created:?}");
-        created
-    }
-
-    async fn next(&mut self) -> pb::WatchResponse {
-        let next = timeout(PATIENCE, self.heard.message()).await;
-        next.expect("something is told")
-            .unwrap()
-            .expect("the stream goes on")
-    }
-}
-
-fn everything() -> pb::WatchCreateRequest {
-    pb::WatchCreateRequest {
-        key: Bytes::from_static(&[0]),
-        range_end: Bytes::from_static(&[0]),
-        prev_kv: true,
-        ..pb::WatchCreateRequest::default()
-    }
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watches_tell_every_change_once_and_in_order() {
@@ -74,8 +17,7 @@ async fn watches_tell_every_change_once_and_in_order() {
         enable(&addresses[..]).await;
         let mut caller = Caller::new(&addresses[1..]);
         caller.call("put a 1").await;
-        let mut watcher = Watcher::begin(caller.next()).await;
-        let from_now = watcher.create(everything()).await;
+        let (mut watcher, from_now) = Watcher::begin(caller.next(), everything()).await;
         assert_eq!(from_now.watch_id, 0);
         caller.call("txn ? put z 1; put b 1; delete a").await;
 
@@ -121,6 +63,98 @@ async fn watches_tell_every_change_once_and_in_order() {
         watcher.create(gone).await;
         let canceled = watcher.next().await;
         assert!(canceled.canceled && canceled.compact_revision > 1, "{canceled:?}");
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_of_ten_thousand_watches_hears_of_its_own_keys() {
+    let folder = tempfile::tempdir().unwrap();
+    run(folder.path(), async |addresses, _| {
+        enable(&addresses[..]).await;
+        let mut caller = Caller::new(&addresses[1..]);
+        // Every other one is of a prefix.
+        let watch = |stream: i64, id: i64| pb::WatchCreateRequest {
+            key: format!("{stream}/{id}/").into(),
+            range_end: if id % 2 == 0 {
+                format!("{stream}/{id}0").into()
+            } else {
+                Bytes::new()
+            },
+            ..pb::WatchCreateRequest::default()
+        };
+        let servers: Vec<_> = (0..100).map(|stream| (stream, caller.next())).collect();
+        let begun = servers.into_iter().map(async |(stream, server)| {
+            let (mut watcher, _) = Watcher::begin(server, watch(stream, 0)).await;
+            for id in 1..100 {
+                watcher
+                    .ask(RequestUnion::CreateRequest(watch(stream, id)))
+                    .await;
+            }
+            for id in 1..100 {
+                assert_eq!(watcher.next().await.watch_id, id);
+            }
+            watcher
+        });
+        let watchers = futures::future::join_all(begun).await;
+        for stream in 0..100 {
+            caller
+                .call(&format!(
+                    "txn ? put {stream}/{stream}/ v; put {stream}/7/x v; put {stream}/8/x v"
+                ))
+                .await;
+        }
+        let last = caller.revisions.parse("r100");
+        for (stream, mut watcher) in (0..).zip(watchers) {
+            let told = watcher.until_progress(last).await.into_iter();
+            let mut told: Vec<_> = told
+                .map(|(id, event)| (id, event.kv.unwrap().key))
+                .collect();
+            let mut expected = [
+                (stream, Bytes::from(format!("{stream}/{stream}/"))),
+                (8, format!("{stream}/8/x").into()),
+            ];
+            told.sort();
+            expected.sort();
+            assert_eq!(told, expected);
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_that_is_not_read_holds_nobody_up_and_misses_nothing() {
+    let folder = tempfile::tempdir().unwrap();
+    run(folder.path(), async |addresses, _| {
+        enable(&addresses[..]).await;
+        // Both at one node, each with a connection of its own.
+        let connect = || Caller::new(&addresses[1..2]);
+        let (mut slow, _) = Watcher::begin(connect().next(), everything()).await;
+        let (mut quick, _) = Watcher::begin(connect().next(), everything()).await;
+        let (mut caller, value) = (connect(), "v".repeat(100_000));
+        // Far more than connection and inbox hold. A watch of the past comes while the stream is behind.
+        for version in 1..=100 {
+            caller.call(&format!("put k {value}")).await;
+            assert_eq!(
+                quick.next().await.events[0].kv.as_ref().unwrap().version,
+                version
+            );
+            if version == 80 {
+                let past = pb::WatchCreateRequest {
+                    start_revision: 1,
+                    ..everything()
+                };
+                slow.ask(RequestUnion::CreateRequest(past)).await;
+            }
+        }
+        let told = slow.until_progress(caller.revisions.parse("r100")).await;
+        for watch in [0, 1] {
+            let own = told.iter().filter(|(id, _)| *id == watch);
+            let versions: Vec<i64> = own
+                .map(|(_, event)| event.kv.as_ref().unwrap().version)
+                .collect();
+            assert_eq!(versions, (1..=100).collect::<Vec<_>>());
+        }
     })
     .await;
 }

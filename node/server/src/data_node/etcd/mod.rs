@@ -36,6 +36,7 @@ use tonic::service::RoutesBuilder;
 use understudy_etcd::messages::{etcdserverpb as pb, v3electionpb, v3lockpb};
 use understudy_proto::LogPosition;
 use understudy_proto::limits::{INTERNAL_MESSAGE_BYTES_MAX, PUBLIC_MESSAGE_BYTES_MAX};
+use watch::hub::Hub;
 
 /// The namespace that etcd's clients use.
 pub const NAMESPACE: &str = "etcd";
@@ -48,6 +49,7 @@ pub struct EtcdServer {
     log: RequestLogServer,
     sessions: Arc<Sessions>,
     pasts: Arc<Pasts>,
+    hub: Arc<Hub>,
     /// The port has TLS.
     encrypted: bool,
 }
@@ -59,6 +61,7 @@ impl EtcdServer {
             log: RequestLogServer::new(node.clone()),
             sessions: Arc::default(),
             pasts: Arc::default(),
+            hub: Arc::default(),
             node,
             encrypted,
         }

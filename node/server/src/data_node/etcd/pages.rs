@@ -191,7 +191,12 @@ impl EtcdServer {
             Some(failure) => failed(&failure),
             None => status,
         };
-        let log = self.follow(who, past.unread(), false, View::Changes).await;
+        let asked = v1::FollowRequest {
+            from_version: past.unread(),
+            view: View::Changes.into(),
+            ..v1::FollowRequest::default()
+        };
+        let log = self.follow(who, asked).await;
         let mut log = log.map_err(told)?;
         while let Some(message) = log.next().await {
             let records = message.map_err(told)?.records;

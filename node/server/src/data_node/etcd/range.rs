@@ -16,7 +16,6 @@ use understudy_etcd::{COMPACTED, refusal, select, to_shard_key};
 use understudy_ports::access::Who;
 use understudy_ports::wire;
 use understudy_proto::failure::{Failure, Reason};
-use understudy_proto::v1::follow_request::View;
 use understudy_proto::v1::request_log_server::RequestLog;
 use understudy_proto::{LogPosition, v1};
 
@@ -119,20 +118,15 @@ impl EtcdServer {
         Ok(Head { at, compacted })
     }
 
-    /// The log from a version on.
+    /// The namespace's log.
     pub(super) async fn follow(
         &self,
         who: &Who,
-        from_version: u64,
-        follow: bool,
-        view: View,
+        asked: v1::FollowRequest,
     ) -> Result<<super::RequestLogServer as RequestLog>::FollowStream, Status> {
         let mut request = Request::new(v1::FollowRequest {
             namespace: NAMESPACE.to_string(),
-            from_version,
-            follow,
-            view: view.into(),
-            ..v1::FollowRequest::default()
+            ..asked
         });
         request.extensions_mut().insert(who.clone());
         Ok(self.log.follow(request).await?.into_inner())

@@ -1,0 +1,241 @@
+//! Calls, watches and leases while the primary changes, and after a forced promotion took revisions back.
+
+use super::calls::Caller;
+use super::watcher::{Watcher, everything};
+use super::{PATIENCE, enable, make, native};
+use crate::nodes::{process, run};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+use tokio::task::{JoinHandle, LocalSet, spawn_local};
+use tokio::time::{sleep, timeout};
+use understudy_client::Client;
+use understudy_client::v1::{NamespacePolicy, ShardInfo, namespace_policy::Mode};
+use understudy_etcd::messages::etcdserverpb::WatchCreateRequest;
+use understudy_managers::manager;
+use understudy_ports::config::{ManagerConfig, NodeConfig};
+use understudy_ports::process::Stopper;
+use understudy_server::data_node;
+
+async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
+    let found = async {
+        loop {
+            match look().await {
+                Some(found) => return found,
+                None => sleep(Duration::from_millis(50)).await,
+            }
+        }
+    };
+    timeout(PATIENCE, found).await.expect(what)
+}
+
+/// The shard, once it has so many secondaries.
+async fn shard(client: &Client, secondaries: usize) -> ShardInfo {
+    until("all copies are there", async || {
+        let shard = client
+            .cluster()
+            .shards(Some("etcd"))
+            .await
+            .ok()?
+            .shards
+            .pop()?;
+        (shard.secondaries.len() == secondaries).then_some(shard)
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_watches_and_leases_go_on_while_the_primary_changes() {
+    let folder = tempfile::tempdir().unwrap();
+    run(folder.path(), async |addresses, _| {
+        enable(&addresses[..]).await;
+        let client = native(&addresses[..]).await;
+        let mut caller = Caller::new(&addresses[1..]);
+        let key = || WatchCreateRequest {
+            key: "n".into(),
+            ..WatchCreateRequest::default()
+        };
+        let mut watchers = Vec::new();
+        for _ in 0..3 {
+            watchers.push(Watcher::begin(caller.next(), key()).await.0);
+        }
+        for call in [
+            "grant 1 10",
+            "put kept v lease=1",
+            "grant 2 3",
+            "put mortal v lease=2",
+        ] {
+            caller.call(call).await;
+        }
+        let is_done = AtomicBool::new(false);
+        let changing = async {
+            for _ in 0..4 {
+                let before = shard(&client, 2).await;
+                let to = Some(before.secondaries[0]);
+                until("the primary moves", async || {
+                    let _ = client.cluster().transfer("etcd", 0, to).await;
+                    (shard(&client, 2).await.epoch > before.epoch).then_some(())
+                })
+                .await;
+                sleep(Duration::from_millis(200)).await;
+            }
+            is_done.store(true, Relaxed);
+        };
+        let writing = async {
+            let mut puts = 0;
+            while !is_done.load(Relaxed) || !caller.call("get mortal").await.ends_with("0 of 0") {
+                // It would fail if the one before had run twice, or not at all.
+                let told = caller
+                    .call(&format!("txn version n = {puts} ? put n {puts}"))
+                    .await;
+                assert!(told.contains("succeeded"), "{told}");
+                puts += 1;
+                assert_eq!(caller.call("renew 1").await, "lease 1 for 10 s");
+            }
+            puts
+        };
+        let ((), puts) = timeout(2 * PATIENCE, async { tokio::join!(changing, writing) })
+            .await
+            .unwrap();
+        assert!(caller.call("get kept").await.contains("1 of 1"));
+        let last = caller.revisions.parse(&format!("r{}", puts + 2));
+        for mut watcher in watchers {
+            let told = watcher.until_progress(last).await.into_iter();
+            let versions: Vec<i64> = told.map(|(_, event)| event.kv.unwrap().version).collect();
+            assert_eq!(versions, (1..=puts).collect::<Vec<_>>());
+        }
+    })
+    .await;
+}
+
+/// A node that can be stopped, and started again on its folder.
+struct Running {
+    name: String,
+    address: String,
+    stopper: Stopper,
+    ended: JoinHandle<()>,
+}
+
+impl Running {
+    async fn start(folder: &Path, managers: &str, name: &str) -> Running {
+        let (process, stopper) = process().await;
+        let config = NodeConfig {
+            name: name.to_string(),
+            data_dir: folder.join(name),
+            managers: vec![managers.to_string()],
+            shutdown_timeout_ms: 1_000,
+            ..NodeConfig::default()
+        };
+        Running {
+            name: name.to_string(),
+            address: process.bound.public.to_string(),
+            stopper,
+            ended: spawn_local(async { data_node::run(config, process).await.unwrap() }),
+        }
+    }
+
+    async fn stop(self) -> String {
+        self.stopper.stop();
+        self.ended.await.unwrap();
+        self.name
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watches_end_as_compacted_when_a_forced_promotion_takes_revisions_back() {
+    LocalSet::new()
+        .run_until(Box::pin(forced_promotion()))
+        .await;
+}
+
+async fn forced_promotion() {
+    let folder = tempfile::tempdir().unwrap();
+    let (managing, stop_manager) = process().await;
+    let (internal, public) = (
+        managing.bound.internal.to_string(),
+        managing.bound.public.to_string(),
+    );
+    let config = ManagerConfig {
+        id: 1,
+        data_dir: folder.path().join("manager"),
+        initial_managers: vec![format!("1@{internal}/{public}")],
+        ..ManagerConfig::default()
+    };
+    let managed = spawn_local(manager::run(config, managing));
+    let client = native(&[public]).await;
+    let cluster = client.cluster();
+    let start = async |name: &str| Running::start(folder.path(), &internal, name).await;
+    let mut nodes = vec![start("n1").await, start("n2").await];
+    let listed = until("both are there", async || {
+        Some(cluster.nodes().await.ok()?.nodes).filter(|nodes| nodes.len() == 2)
+    })
+    .await;
+    let policy = NamespacePolicy {
+        mode: Mode::InSync.into(),
+        shards: 1,
+        copies: 2,
+        min_in_sync: 1,
+        ..NamespacePolicy::default()
+    };
+    make(&client, policy).await;
+    let placed = shard(&client, 1).await;
+    let behind = placed.secondaries[0];
+    let behind_name = &listed.iter().find(|node| node.node == behind).unwrap().name;
+    nodes.sort_by_key(|node| node.name == *behind_name);
+    let [primary, secondary] = <[Running; 2]>::try_from(nodes).ok().unwrap();
+
+    // It has no copy, so it outlives both.
+    let beside = start("n3").await;
+    let mut caller = Caller::new(std::slice::from_ref(&beside.address));
+    until("it serves", async || {
+        caller.call("put a 1").await.ends_with("put").then_some(())
+    })
+    .await;
+    let (mut watcher, _) = Watcher::begin(caller.next(), everything()).await;
+    secondary.stop().await;
+    for _ in 0..20 {
+        assert!(caller.call("put a lost").await.ends_with("put"));
+    }
+    let lost = caller.revisions.parse("r21");
+    assert_eq!(watcher.until_progress(lost).await.len(), 20);
+    primary.stop().await;
+    let secondary = start(behind_name).await;
+    until("it is promoted", async || {
+        let shown = cluster
+            .show_promotion("etcd", 0, behind, None, 0)
+            .await
+            .ok()?;
+        let stopped = Some((shown.primary, shown.primary_incarnation));
+        cluster
+            .force_promotion("etcd", 0, behind, &shown.state, stopped)
+            .await
+            .ok()
+    })
+    .await;
+
+    let ended = watcher.next().await;
+    assert!(
+        ended.canceled && (1..lost).contains(&ended.compact_revision),
+        "{ended:?}"
+    );
+    // So does that of a client who comes back with what he saw last.
+    watcher
+        .create(WatchCreateRequest {
+            start_revision: lost + 1,
+            ..everything()
+        })
+        .await;
+    assert!(watcher.next().await.compact_revision > 0);
+    // Who reads anew goes on.
+    assert!(caller.call("get a").await.contains("a=1,"));
+    watcher.create(everything()).await;
+    caller.call("put a 2").await;
+    assert_eq!(
+        watcher.next().await.events[0].kv.as_ref().unwrap().value,
+        "2"
+    );
+
+    tokio::join!(beside.stop(), secondary.stop());
+    stop_manager.stop();
+    managed.await.unwrap().unwrap();
+}
