@@ -17,6 +17,10 @@ impl Revisions {
         }
     }
 
+    pub fn writes(&self) -> usize {
+        self.0.len()
+    }
+
     /// `r0` is from before the first write.
     pub fn name(&self, revision: i64) -> String {
         match revision {

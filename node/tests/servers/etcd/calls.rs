@@ -51,11 +51,20 @@ impl Caller {
                 .unwrap()
                 .connect_lazy()
         };
+        Caller::of(addresses.iter().map(connect).collect())
+    }
+
+    pub fn of(servers: Vec<Channel>) -> Caller {
         Caller {
-            servers: addresses.iter().map(connect).collect(),
+            servers,
             calls: 0,
             revisions: Revisions::default(),
         }
+    }
+
+    /// That server gets the next call.
+    pub fn turn_to(&mut self, server: usize) {
+        self.calls = server + self.servers.len() - 1;
     }
 
     pub fn next(&mut self) -> Channel {

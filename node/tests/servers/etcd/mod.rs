@@ -10,8 +10,10 @@ mod json;
 mod lists;
 mod locks;
 mod maintenance;
+mod random;
 mod real;
 mod refusals;
+mod sequences;
 mod watcher;
 mod watches;
 
