@@ -8,6 +8,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "etcd/rpc.proto",
         "etcd/lock.proto",
         "etcd/election.proto",
+        "etcd/permission.proto",
+        "etcd/auth.proto",
+        "etcd/users.proto",
         "etcd/command.proto",
     ];
     for file in files {

@@ -2,17 +2,18 @@
 
 use crate::messages::answer::Kind as Answered;
 use crate::messages::command::Kind;
-use crate::messages::{Answer, Command};
+use crate::messages::{Answer, Command, Shown};
 use crate::refusal::{self, Stop};
 use crate::state::Working;
 use crate::transaction::{check as check_transaction, transaction};
 use crate::write::{check_put, delete_range, may_put, put};
-use crate::{alarm, lease, range};
+use crate::{alarm, auth, lease, range};
 use bytes::Bytes;
 use prost::Message;
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::COMPUTED_ANSWER_BYTES_MAX;
 use understudy_protocol::computed::{BuiltIn, Computed, Functions, State};
+use understudy_protocol::request::Op;
 
 /// The function's name.
 pub const ETCD: &str = "etcd";
@@ -45,9 +46,9 @@ fn etcd(input: &Bytes, state: &mut dyn State) -> Result<Computed, Failure> {
             "this node has an older version, which does not know what is asked; ask another one",
         )
     })?;
-    let mut working = Working::new(state);
-    let (kind, ops) = match run(&mut working, &asked) {
-        Ok(answered) => (answered, working.into_ops()),
+    let shown = command.shown.unwrap_or_default();
+    let (kind, ops) = match work_out(Working::new(state), &shown, &asked) {
+        Ok(worked_out) => worked_out,
         Err(Stop::Refused(refused)) => (Answered::Refusal(refused.into()), Vec::new()),
         Err(Stop::Failed(failure)) => return Err(failure),
     };
@@ -67,29 +68,40 @@ fn etcd(input: &Bytes, state: &mut dyn State) -> Result<Computed, Failure> {
     })
 }
 
-fn run(state: &mut Working<'_>, asked: &Kind) -> Result<Answered, Stop> {
-    let provided = |key: &Bytes| match key.is_empty() {
-        true => Err(Stop::from(refusal::EMPTY_KEY)),
-        false => Ok(()),
-    };
+fn work_out(
+    mut state: Working<'_>,
+    shown: &Shown,
+    asked: &Kind,
+) -> Result<(Answered, Vec<Op>), Stop> {
+    check_form(asked)?;
+    let caller = auth::check(&mut state, shown, asked)?;
+    let answered = run(&mut state, asked, shown.now_s)?;
+    let mut ops = state.into_ops();
+    ops.extend(caller.renewal);
+    Ok((answered, ops))
+}
+
+/// What is refused whatever the state is, and whoever asks.
+fn check_form(asked: &Kind) -> Result<(), Stop> {
+    match asked {
+        Kind::Range(asked) if asked.key.is_empty() => Err(refusal::EMPTY_KEY.into()),
+        Kind::DeleteRange(asked) if asked.key.is_empty() => Err(refusal::EMPTY_KEY.into()),
+        Kind::Put(asked) => check_put(asked),
+        Kind::Txn(asked) => check_transaction(asked),
+        _ => Ok(()),
+    }
+}
+
+fn run(state: &mut Working<'_>, asked: &Kind, now_s: u64) -> Result<Answered, Stop> {
     Ok(match asked {
-        Kind::Range(asked) => {
-            provided(&asked.key)?;
-            Answered::Range(range::range(state, asked)?)
-        }
+        Kind::Range(asked) => Answered::Range(range::range(state, asked)?),
         Kind::Put(asked) => {
-            check_put(asked)?;
             may_put(state, asked)?;
             Answered::Put(put(state, asked)?)
         }
-        Kind::DeleteRange(asked) => {
-            provided(&asked.key)?;
-            Answered::DeleteRange(delete_range(state, asked)?)
-        }
-        Kind::Txn(asked) => {
-            check_transaction(asked)?;
-            Answered::Txn(transaction(state, asked)?)
-        }
+        Kind::DeleteRange(asked) => Answered::DeleteRange(delete_range(state, asked)?),
+        Kind::Txn(asked) => Answered::Txn(transaction(state, asked)?),
+        Kind::Auth(asked) => Answered::Auth(auth::run(state, asked, now_s)?),
         Kind::Compact(asked) => Answered::Compact(lease::compact(state, asked)?),
         Kind::Alarm(asked) => Answered::Alarm(alarm::alarm(state, asked)?),
         Kind::Grant(asked) => Answered::Grant(lease::grant(state, asked)?),

@@ -7,9 +7,11 @@
 //! - `event` is what watchers are told of a change.
 //! - `range` finds and sorts, `write` puts and deletes, `transaction` compares and puts these together (`overlap` refuses what would
 //!   write a key twice), `lease` has leases and the compacted revision, `alarm` the alarms.
+//! - `auth` has users and roles, and decides who may ask what.
 //! - `refusal` has etcd's errors, to the letter.
 
 mod alarm;
+mod auth;
 mod entry;
 mod event;
 mod function;
@@ -26,11 +28,12 @@ mod write;
 #[cfg(test)]
 mod tests;
 
+pub use auth::is_on as has_users;
 pub use entry::{Entry, FACTS};
 pub use event::{Side, event};
 pub use function::{ETCD, ETCD_LEASE, EtcdFunctions};
 pub use lease::{TTL_MAX, TTL_MIN, ttl_within_bounds};
-pub use namespace::{COMPACTED, Keys, all_leases, lease_of, to_shard_key, to_user_key};
+pub use namespace::{AUTH, COMPACTED, Keys, all_leases, lease_of, to_shard_key, to_user_key};
 pub use range::select;
 pub use transaction::check as check_transaction;
 
@@ -43,6 +46,9 @@ pub mod messages {
     pub mod etcdserverpb {
         tonic::include_proto!("etcdserverpb");
     }
+    pub mod authpb {
+        tonic::include_proto!("authpb");
+    }
     pub mod v3lockpb {
         tonic::include_proto!("v3lockpb");
     }
@@ -54,5 +60,5 @@ pub mod messages {
             tonic::include_proto!("understudy.etcd");
         }
     }
-    pub use understudy::etcd::{Answer, Command, Expiry, LeaseEnding, Refusal, answer, command};
+    pub use understudy::etcd::*;
 }

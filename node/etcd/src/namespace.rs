@@ -7,6 +7,8 @@
 //! | `fe k ID KEY` | nothing: the lease has this key |
 //! | `fe c` | the compacted revision, as decimal digits |
 //! | `fe n` | the alarms, as an `AlarmResponse` |
+//! | `fe a` | whether callers have to be users, as an `AuthState` |
+//! | `fe u NAME`, `fe r NAME`, `fe t HASH` | a `User`, a `Role`, a `Token` |
 //!
 //! So a native client finds what etcd's clients write under the same keys, and these do not see what stands below `fe`.
 
@@ -18,6 +20,8 @@ const OWN: u8 = 0xfe;
 
 /// Where the compacted revision stands.
 pub const COMPACTED: &[u8] = &[OWN, b'c'];
+/// Where it stands whether callers have to be users.
+pub const AUTH: &[u8] = &[OWN, b'a'];
 /// Where the alarms stand.
 pub const ALARMS: &[u8] = &[OWN, b'n'];
 /// Before the ids of all leases.
@@ -57,6 +61,26 @@ impl Keys {
             Keys::One(one) => one[..] == *key,
             Keys::Range(from, to) => from[..] <= *key && *key < to[..],
         }
+    }
+}
+
+/// What stands under a name.
+#[derive(Clone, Copy, Debug)]
+#[repr(u8)]
+pub enum Named {
+    User = b'u',
+    Role = b'r',
+    Token = b't',
+}
+
+impl Named {
+    pub fn key(self, name: impl AsRef<[u8]>) -> Bytes {
+        [&[OWN, self as u8], name.as_ref()].concat().into()
+    }
+
+    /// Before all of them, and after.
+    pub fn all(self) -> ([u8; 2], [u8; 2]) {
+        ([OWN, self as u8], [OWN, self as u8 + 1])
     }
 }
 

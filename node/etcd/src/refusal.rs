@@ -67,4 +67,19 @@ refusals! {
     NOT_CAPABLE = 14, "etcdserver: not capable";
     AUTH_NOT_ENABLED = 9, "etcdserver: authentication is not enabled";
     PERMISSION_DENIED = 7, "etcdserver: permission denied";
+    TOO_MANY_REQUESTS = 8, "etcdserver: too many requests";
+    NO_ROOT_USER = 9, "etcdserver: root user does not exist";
+    NO_ROOT_ROLE = 9, "etcdserver: root user does not have root role";
+    USER_EXISTS = 9, "etcdserver: user name already exists";
+    USER_EMPTY = 3, "etcdserver: user name is empty";
+    USER_NOT_FOUND = 9, "etcdserver: user name not found";
+    ROLE_EXISTS = 9, "etcdserver: role name already exists";
+    ROLE_EMPTY = 3, "etcdserver: role name is empty";
+    ROLE_NOT_FOUND = 9, "etcdserver: role name not found";
+    ROLE_NOT_GRANTED = 9, "etcdserver: role is not granted to the user";
+    PERMISSION_NOT_GIVEN = 3, "etcdserver: permission not given";
+    PERMISSION_NOT_GRANTED = 9, "etcdserver: permission is not granted to the role";
+    AUTH_FAILED = 3, "etcdserver: authentication failed, invalid user ID or password";
+    INVALID_TOKEN = 16, "etcdserver: invalid auth token";
+    INVALID_AUTH_MANAGEMENT = 3, "etcdserver: invalid auth management";
 }

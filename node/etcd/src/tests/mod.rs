@@ -1,12 +1,13 @@
 //! The function over one shard in memory: what etcd answers, case by case, and random commands beside a plain model.
 
 mod answers;
+mod auth;
 mod random;
 
 use crate::messages::answer::Kind as Answered;
 use crate::messages::command::Kind;
 use crate::messages::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
-use crate::messages::{Answer, Command, Refusal};
+use crate::messages::{Answer, Command, Refusal, Shown};
 use crate::{ETCD, EtcdFunctions};
 use bytes::Bytes;
 use prost::Message;
@@ -25,6 +26,8 @@ use understudy_protocol::request::{Op, Request};
 pub struct Shard {
     pub objects: BTreeMap<Bytes, Object>,
     pub version: u64,
+    /// Who asks.
+    pub shown: Option<Shown>,
 }
 
 impl State for Shard {
@@ -69,7 +72,8 @@ impl State for Shard {
 
 impl Shard {
     pub fn ask(&mut self, kind: Kind) -> Answered {
-        let input = Command { kind: Some(kind) }.encode_to_vec().into();
+        let (kind, shown) = (Some(kind), self.shown.clone());
+        let input = Command { kind, shown }.encode_to_vec().into();
         let computed = EtcdFunctions.call(ETCD, &input, self);
         let computed = computed.expect("nothing of the shard is in the way");
         if !computed.ops.is_empty() {

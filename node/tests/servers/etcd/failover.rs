@@ -2,7 +2,7 @@
 
 use super::calls::Caller;
 use super::watcher::{Watcher, everything};
-use super::{PATIENCE, enable, make, native};
+use super::{PATIENCE, enable, make, native, until};
 use crate::nodes::{process, run};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -16,18 +16,6 @@ use understudy_managers::manager;
 use understudy_ports::config::{ManagerConfig, NodeConfig};
 use understudy_ports::process::Stopper;
 use understudy_server::data_node;
-
-async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
-    let found = async {
-        loop {
-            match look().await {
-                Some(found) => return found,
-                None => sleep(Duration::from_millis(50)).await,
-            }
-        }
-    };
-    timeout(PATIENCE, found).await.expect(what)
-}
 
 /// The shard, once it has so many secondaries.
 async fn shard(client: &Client, secondaries: usize) -> ShardInfo {

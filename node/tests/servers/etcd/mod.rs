@@ -1,6 +1,6 @@
 //! Programs that speak etcd v3: the same calls at a real etcd and here, with the same answers.
 //!
-//! `calls.txt` has the calls, `json.txt` those over HTTP, and below each what etcd answers. Here any of three nodes is asked. Where there is a program `etcd`, it is asked
+//! `calls.txt` has the calls, `json.txt` and `users.txt` those over HTTP, and below each what etcd answers. Here any of three nodes is asked. Where there is a program `etcd`, it is asked
 //! as well, so that the file tells the truth; with `UNDERSTUDY_REWRITE=1` its answers are written into it.
 
 mod answers;
@@ -14,6 +14,7 @@ mod random;
 mod real;
 mod refusals;
 mod sequences;
+mod users;
 mod watcher;
 mod watches;
 
@@ -61,6 +62,18 @@ fn compare(who: &str, expected: &str, told: &str) {
         "{who} answers something else:\n{differences}"
     );
     assert_eq!(told.lines().count(), expected.lines().count(), "{who}");
+}
+
+async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
+    let found = async {
+        loop {
+            match look().await {
+                Some(found) => return found,
+                None => sleep(Duration::from_millis(50)).await,
+            }
+        }
+    };
+    timeout(PATIENCE, found).await.expect(what)
 }
 
 async fn native(addresses: &[String]) -> Client {
@@ -135,4 +148,9 @@ async fn every_call_is_answered_as_by_etcd() {
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_over_http_are_answered_as_by_etcd() {
     is_answered_as_by_etcd("json.txt", over_http).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn users_and_roles_are_kept_and_obeyed_as_by_etcd() {
+    is_answered_as_by_etcd("users.txt", over_http).await;
 }

@@ -1,6 +1,7 @@
 //! Has the primary work out what an etcd client asks, through every failover that comes between: a request keeps its id over all attempts.
 
 use super::answer::answer_of;
+use super::asker::Asker;
 use super::status::{failed, refused, status};
 use super::{EtcdServer, NAMESPACE};
 use bytes::Bytes;
@@ -12,7 +13,6 @@ use understudy_etcd::messages::answer::Kind as Answered;
 use understudy_etcd::messages::command::Kind;
 use understudy_etcd::messages::{Answer, Command};
 use understudy_etcd::{ETCD, ETCD_LEASE, refusal};
-use understudy_ports::access::Who;
 use understudy_ports::wire;
 use understudy_proto::failure::{Advice, Applied, Failure, Reason};
 use understudy_proto::{LogPosition, v1};
@@ -58,14 +58,15 @@ impl EtcdServer {
     /// The answer, and where the log stands with it.
     pub(super) async fn ask(
         &self,
-        who: &Who,
+        asker: &Asker,
         kind: Kind,
     ) -> Result<(Answered, LogPosition), Unanswered> {
         self.check_namespace().await.map_err(Unanswered::Failed)?;
         let (function, only_reads) = (function(&kind), only_reads(&kind));
-        let input: Bytes = Command { kind: Some(kind) }.encode_to_vec().into();
+        let (kind, shown) = (Some(kind), Some(asker.shown()));
+        let input: Bytes = Command { kind, shown }.encode_to_vec().into();
         let until = Instant::now() + LIMIT;
-        let mut call = self.sessions.open(who);
+        let mut call = self.sessions.open(&asker.who);
         let mut is_first = true;
         loop {
             let left = until.saturating_duration_since(Instant::now());
@@ -89,7 +90,7 @@ impl EtcdServer {
                 }),
                 ..v1::ExecuteRequest::default()
             };
-            let failure = match self.objects.execute_for(who, asked).await {
+            let failure = match self.objects.execute_for(&asker.who, asked).await {
                 Ok(answer) => return read(answer),
                 Err(failure) => failure,
             };
@@ -98,10 +99,10 @@ impl EtcdServer {
                 // Nothing was sent under this id before, so nothing can run twice.
                 Advice::NewClientId | Advice::TellUnknown if is_first => {
                     call.ended();
-                    call = self.sessions.open(who);
+                    call = self.sessions.open(&asker.who);
                 }
                 Advice::TryElsewhere | Advice::Follow if only_reads => {
-                    call = self.sessions.open(who);
+                    call = self.sessions.open(&asker.who);
                 }
                 Advice::TryElsewhere | Advice::Follow => is_first = !may_have_run,
                 _ => return Err(Unanswered::Failed(failure)),

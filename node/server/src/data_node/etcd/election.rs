@@ -1,6 +1,7 @@
 //! The service `Election`: whoever is first in a `queue` leads, and the value of his key is what he proclaims.
 
 use super::EtcdServer;
+use super::asker::{Asker, asker};
 use super::queue::{Place, as_of_queue, end_of_queue, revision};
 use futures::{Stream, StreamExt};
 use std::pin::Pin;
@@ -12,7 +13,6 @@ use understudy_etcd::messages::etcdserverpb::{RangeRequest, RangeResponse, Watch
 use understudy_etcd::messages::mvccpb::event::EventType;
 use understudy_etcd::messages::v3electionpb as pb;
 use understudy_etcd::messages::v3electionpb::election_server::Election;
-use understudy_ports::access::{Who, who};
 
 type Observed = Result<pb::LeaderResponse, Status>;
 
@@ -31,9 +31,9 @@ impl Election for EtcdServer {
         &self,
         request: Request<pb::CampaignRequest>,
     ) -> Result<Response<pb::CampaignResponse>, Status> {
-        let who = who(&request)?;
+        let asker = asker(&request)?;
         let pb::CampaignRequest { name, lease, value } = request.into_inner();
-        let (place, header) = self.queue(who, name.clone(), lease, value).await?;
+        let (place, header) = self.queue(asker, name.clone(), lease, value).await?;
         let leader = Some(pb::LeaderKey {
             name,
             key: place.key,
@@ -47,10 +47,10 @@ impl Election for EtcdServer {
         &self,
         request: Request<pb::ProclaimRequest>,
     ) -> Result<Response<pb::ProclaimResponse>, Status> {
-        let who = who(&request)?;
+        let asker = asker(&request)?;
         let asked = request.into_inner();
         let asked = place_of(asked.leader)?.put(asked.value);
-        let answer = self.transaction(&who, asked).await.map_err(as_of_queue)?;
+        let answer = self.transaction(&asker, asked).await.map_err(as_of_queue)?;
         let header = answer.header;
         match answer.succeeded {
             true => Ok(Response::new(pb::ProclaimResponse { header })),
@@ -62,11 +62,12 @@ impl Election for EtcdServer {
         &self,
         request: Request<pb::LeaderRequest>,
     ) -> Result<Response<pb::LeaderResponse>, Status> {
-        let who = who(&request)?;
+        let asker = asker(&request)?;
         let first = end_of_queue(&request.get_ref().name, SortOrder::Ascend);
+        let found = self.read_range(&asker, first).await;
         let RangeResponse {
             header, mut kvs, ..
-        } = self.read_range(&who, first).await?;
+        } = found.map_err(as_of_queue)?;
         match kvs.pop() {
             None => Err(Status::unknown("election: no leader")),
             kv => Ok(Response::new(pb::LeaderResponse { header, kv })),
@@ -79,15 +80,15 @@ impl Election for EtcdServer {
         &self,
         request: Request<pb::LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
-        let who = who(&request)?;
-        who.asks_for_each();
+        let asker = asker(&request)?;
+        asker.who.asks_for_each();
         let first = end_of_queue(&request.get_ref().name, SortOrder::Ascend);
         let (out, observed) = mpsc::channel(1);
         let server = self.clone();
         tokio::spawn(async move {
             let leaders = async {
                 loop {
-                    if let Err(status) = server.observe_one(&who, &first, &out).await {
+                    if let Err(status) = server.observe_one(&asker, &first, &out).await {
                         return status;
                     }
                 }
@@ -104,9 +105,9 @@ impl Election for EtcdServer {
         &self,
         request: Request<pb::ResignRequest>,
     ) -> Result<Response<pb::ResignResponse>, Status> {
-        let who = who(&request)?;
+        let asker = asker(&request)?;
         let asked = place_of(request.into_inner().leader)?.delete();
-        let header = self.transaction(&who, asked).await?.header;
+        let header = self.transaction(&asker, asked).await?.header;
         Ok(Response::new(pb::ResignResponse { header }))
     }
 }
@@ -115,14 +116,14 @@ impl EtcdServer {
     /// Tells of the leader, or of the next one if there is none, and of all that he proclaims. Returns when he is gone.
     async fn observe_one(
         &self,
-        who: &Who,
+        asker: &Asker,
         first: &RangeRequest,
         out: &mpsc::Sender<Observed>,
     ) -> Result<(), Status> {
         let tell = |header, kv| out.send(Ok(pb::LeaderResponse { header, kv }));
         let RangeResponse {
             header, mut kvs, ..
-        } = self.read_range(who, first.clone()).await?;
+        } = self.read_range(asker, first.clone()).await?;
         let mut leader = kvs.first().map(|kv| kv.key.clone());
         if leader.is_some() {
             // That the reader went is noticed by the caller.
@@ -134,7 +135,7 @@ impl EtcdServer {
             start_revision: revision(&header) + 1,
             ..WatchCreateRequest::default()
         };
-        let mut told = self.watch_these(who, vec![queue]).await?;
+        let mut told = self.watch_these(asker, vec![queue]).await?;
         while let Some(answer) = told.next().await.transpose()? {
             if answer.canceled {
                 break;

@@ -1,6 +1,7 @@
 //! Ends leases that nobody renewed, where the primary is.
 
 use super::ask::Unanswered;
+use super::asker::Asker;
 use super::{EtcdServer, NAMESPACE};
 use futures::StreamExt;
 use std::time::Duration;
@@ -72,7 +73,7 @@ impl EtcdServer {
 
     async fn end_leases(&self, epoch: Epoch, now: Instant) {
         let ended = self.node.leases.take_ended(now);
-        let me = self.node.access.itself();
+        let me = Asker::plain(self.node.access.itself());
         let asking = ended.into_iter().map(|id| {
             let expiry = Expiry {
                 lease: id,

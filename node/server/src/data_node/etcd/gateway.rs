@@ -1,6 +1,7 @@
 //! The same services as JSON over HTTP, as etcd's gateway has them below `/v3/`. A stream is one document after the other.
 
 use super::EtcdServer;
+use super::asker::{Asker, asker};
 use super::maintenance::VERSION;
 use crate::data_node::http::Caller;
 use axum::Router;
@@ -15,14 +16,13 @@ use serde_json::json;
 use tonic::{Code, Status};
 use understudy_etcd::json::{from_json, to_json};
 use understudy_etcd::messages::etcdserverpb as pb;
+use understudy_etcd::messages::etcdserverpb::auth_server::Auth;
 use understudy_etcd::messages::etcdserverpb::cluster_server::Cluster;
 use understudy_etcd::messages::etcdserverpb::kv_server::Kv;
 use understudy_etcd::messages::etcdserverpb::lease_server::Lease;
 use understudy_etcd::messages::etcdserverpb::maintenance_server::Maintenance;
 use understudy_etcd::messages::v3electionpb::election_server::Election;
 use understudy_etcd::messages::v3lockpb::lock_server::Lock;
-use understudy_etcd::refusal;
-use understudy_ports::access::Who;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::PUBLIC_MESSAGE_BYTES_MAX;
 
@@ -131,23 +131,38 @@ pub fn router(server: EtcdServer) -> Router {
         "/v3/election/proclaim" => Election::proclaim;
         "/v3/election/leader" => Election::leader;
         "/v3/election/resign" => Election::resign;
+        "/v3/auth/enable" => Auth::auth_enable;
+        "/v3/auth/disable" => Auth::auth_disable;
+        "/v3/auth/status" => Auth::auth_status;
+        "/v3/auth/authenticate" => Auth::authenticate;
+        "/v3/auth/user/add" => Auth::user_add;
+        "/v3/auth/user/get" => Auth::user_get;
+        "/v3/auth/user/list" => Auth::user_list;
+        "/v3/auth/user/delete" => Auth::user_delete;
+        "/v3/auth/user/changepw" => Auth::user_change_password;
+        "/v3/auth/user/grant" => Auth::user_grant_role;
+        "/v3/auth/user/revoke" => Auth::user_revoke_role;
+        "/v3/auth/role/add" => Auth::role_add;
+        "/v3/auth/role/get" => Auth::role_get;
+        "/v3/auth/role/list" => Auth::role_list;
+        "/v3/auth/role/delete" => Auth::role_delete;
+        "/v3/auth/role/grant" => Auth::role_grant_permission;
+        "/v3/auth/role/revoke" => Auth::role_revoke_permission;
     }
     router
         .route("/v3/lease/keepalive", post(keep_alive))
         .route("/v3/watch", post(watch))
         .route("/v3/election/observe", post(observe))
-        .route("/v3/auth/authenticate", post(authenticate))
         .route("/version", get(version))
         .route("/health", get(health))
         .layer(DefaultBodyLimit::max(PUBLIC_MESSAGE_BYTES_MAX))
         .with_state(server)
 }
 
-fn who(caller: Caller) -> Result<Who, Refused> {
-    let who = understudy_ports::access::who(&caller.asks(()));
-    let who = who.map_err(|failure| Refused(failure.into()))?;
-    who.asks_for_each();
-    Ok(who)
+fn who(caller: Caller) -> Result<Asker, Refused> {
+    let asker = asker(&caller.asks(()))?;
+    asker.who.asks_for_each();
+    Ok(asker)
 }
 
 async fn keep_alive(
@@ -181,10 +196,6 @@ async fn observe(
     Ok(documents(observed.into_inner()))
 }
 
-async fn authenticate() -> Refused {
-    Refused(super::status::status(refusal::AUTH_NOT_ENABLED))
-}
-
 async fn version() -> Response {
     let cluster = VERSION.rsplit_once('.').map_or(VERSION, |(minor, _)| minor);
     let version = json!({ "etcdserver": VERSION, "etcdcluster": format!("{cluster}.0") });
@@ -194,11 +205,11 @@ async fn version() -> Response {
 /// Whether the namespace can be written and read.
 async fn health(State(server): State<EtcdServer>, caller: Caller) -> Response {
     let newest = async {
-        let who = who(caller).map_err(|refused| {
+        let asker = who(caller).map_err(|refused| {
             Failure::from_status(&refused.0)
                 .unwrap_or_else(|| Failure::no(Reason::Internal, refused.0.message()))
         })?;
-        server.newest(&who).await
+        server.newest(&asker.who).await
     };
     let (status, healthy, reason) = match newest.await {
         Ok(_) => (StatusCode::OK, "true", String::new()),

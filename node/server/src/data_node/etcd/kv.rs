@@ -1,19 +1,19 @@
 //! The service `KV`.
 
 use super::EtcdServer;
+use super::asker::asker;
 use tonic::{Request, Response, Status};
 use understudy_etcd::messages::answer::Kind as Answered;
 use understudy_etcd::messages::command::Kind;
 use understudy_etcd::messages::etcdserverpb as pb;
 use understudy_etcd::messages::etcdserverpb::kv_server::Kv;
-use understudy_ports::access::who;
 
 /// An answer of the kind that belongs to the question, with its header.
 macro_rules! answered {
     ($server:expr, $request:expr, $kind:ident) => {{
-        let who = who(&$request)?;
+        let asker = asker(&$request)?;
         let asked = Kind::$kind($request.into_inner());
-        match $server.ask(&who, asked).await? {
+        match $server.ask(&asker, asked).await? {
             (Answered::$kind(mut answer), at) => {
                 answer.header = $server.header(at);
                 Ok(Response::new(answer))
@@ -30,8 +30,8 @@ impl Kv for EtcdServer {
         &self,
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<pb::RangeResponse>, Status> {
-        let who = who(&request)?;
-        let answer = self.read_range(&who, request.into_inner()).await?;
+        let asker = asker(&request)?;
+        let answer = self.read_range(&asker, request.into_inner()).await?;
         Ok(Response::new(answer))
     }
 
@@ -53,8 +53,8 @@ impl Kv for EtcdServer {
         &self,
         request: Request<pb::TxnRequest>,
     ) -> Result<Response<pb::TxnResponse>, Status> {
-        let who = who(&request)?;
-        let answer = self.transaction(&who, request.into_inner()).await?;
+        let asker = asker(&request)?;
+        let answer = self.transaction(&asker, request.into_inner()).await?;
         Ok(Response::new(answer))
     }
 

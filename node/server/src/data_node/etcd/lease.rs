@@ -2,15 +2,16 @@
 
 use super::EtcdServer;
 use super::ask::Unanswered;
+use super::asker::{Asker, asker};
 use super::kv::answered;
 use futures::{Stream, StreamExt};
 use std::pin::Pin;
 use tonic::{Request, Response, Status, Streaming};
+use understudy_etcd::messages::Check;
 use understudy_etcd::messages::answer::Kind as Answered;
 use understudy_etcd::messages::command::Kind;
 use understudy_etcd::messages::etcdserverpb as pb;
 use understudy_etcd::messages::etcdserverpb::lease_server::Lease;
-use understudy_ports::access::{Who, who};
 use understudy_proto::LogPosition;
 use understudy_proto::failure::{Failure, Reason};
 
@@ -20,8 +21,8 @@ const RENEWALS_AT_ONCE: usize = 64;
 type Renewed = Result<pb::LeaseKeepAliveResponse, Status>;
 
 impl EtcdServer {
-    pub(super) async fn renew(&self, who: &Who, asked: pb::LeaseKeepAliveRequest) -> Renewed {
-        match self.ask(who, Kind::KeepAlive(asked)).await? {
+    pub(super) async fn renew(&self, asker: &Asker, asked: pb::LeaseKeepAliveRequest) -> Renewed {
+        match self.ask(asker, Kind::KeepAlive(asked)).await? {
             (Answered::KeepAlive(mut answer), at) => {
                 answer.header = self.header(at);
                 Ok(answer)
@@ -33,12 +34,12 @@ impl EtcdServer {
     /// Revokes a lease or has it expire, in as many steps as that takes.
     pub(super) async fn end_lease(
         &self,
-        who: &Who,
+        asker: &Asker,
         asked: Kind,
     ) -> Result<(pb::LeaseRevokeResponse, LogPosition), Unanswered> {
         let mut ending = None;
         loop {
-            match (self.ask(who, asked.clone()).await, ending) {
+            match (self.ask(asker, asked.clone()).await, ending) {
                 (Ok((Answered::Revoke(answer), at)), _) => return Ok((answer, at)),
                 (Ok((Answered::Ending(_), at)), _) => ending = Some(at),
                 // Somebody else ended the rest.
@@ -75,9 +76,9 @@ impl Lease for EtcdServer {
         &self,
         request: Request<pb::LeaseRevokeRequest>,
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
-        let who = who(&request)?;
+        let asker = asker(&request)?;
         let asked = Kind::Revoke(request.into_inner());
-        let (mut answer, at) = self.end_lease(&who, asked).await?;
+        let (mut answer, at) = self.end_lease(&asker, asked).await?;
         answer.header = self.header(at);
         Ok(Response::new(answer))
     }
@@ -88,12 +89,12 @@ impl Lease for EtcdServer {
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let who = who(&request)?;
-        who.asks_for_each();
+        let asker = asker(&request)?;
+        asker.who.asks_for_each();
         let server = self.clone();
         let renewed = request.into_inner().map(move |asked| {
-            let (server, who) = (server.clone(), who.clone());
-            async move { server.renew(&who, asked?).await }
+            let (server, asker) = (server.clone(), asker.clone());
+            async move { server.renew(&asker, asked?).await }
         });
         Ok(Response::new(Box::pin(renewed.buffered(RENEWALS_AT_ONCE))))
     }
@@ -109,10 +110,9 @@ impl Lease for EtcdServer {
         &self,
         request: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
-        let who = who(&request)?;
-        let at = self.newest(&who).await;
-        let at = at.map_err(|failure| super::status::failed(&failure))?;
-        let leases = self.leases(&who).await?.into_iter();
+        let asker = asker(&request)?;
+        let at = self.head_for(&asker, Check::default()).await?.at;
+        let leases = self.leases(&asker.who).await?.into_iter();
         Ok(Response::new(pb::LeaseLeasesResponse {
             header: self.header(at),
             leases: leases.map(|(id, _)| pb::LeaseStatus { id }).collect(),

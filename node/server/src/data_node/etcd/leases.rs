@@ -43,6 +43,7 @@ pub enum Noted {
     Renewed {
         is_over: bool,
     },
+    Granted,
     Asked(i64),
     Revoked(i64),
 }
@@ -68,7 +69,7 @@ impl Leases {
                     until: now + lives,
                     ending: false,
                 });
-                None
+                Some(Noted::Granted)
             }
             Kind::KeepAlive(asked) => {
                 let lease = table.leases.get_mut(&asked.id);
@@ -99,6 +100,14 @@ impl Leases {
             (Noted::Renewed { is_over: true }, Answered::KeepAlive(mut told)) => {
                 told.ttl = 0;
                 Answered::KeepAlive(told)
+            }
+            // A grant of that id may have been noted before that was refused, with a shorter time.
+            (Noted::Granted, Answered::Grant(told)) => {
+                if let Some(lease) = self.0.lock().leases.get_mut(&told.id) {
+                    lease.lives = seconds(told.ttl);
+                    lease.until = lease.until.max(now + lease.lives);
+                }
+                return;
             }
             (Noted::Asked(id), Answered::TimeToLive(mut told)) if told.ttl >= 0 => {
                 let table = self.0.lock();
@@ -190,6 +199,7 @@ mod tests {
     fn renew(leases: &Leases, id: i64, now: Instant) -> bool {
         let input = Command {
             kind: Some(Kind::KeepAlive(LeaseKeepAliveRequest { id })),
+            shown: None,
         };
         let call = Call {
             function: ETCD_LEASE.to_string(),

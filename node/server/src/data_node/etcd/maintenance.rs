@@ -1,5 +1,6 @@
 //! The service `Maintenance`: how the namespace is. For snapshots and another primary there are Understudy's own commands.
 
+use super::asker::{Asker, asker};
 use super::kv::answered;
 use super::status::{failed, not_here};
 use super::{EtcdServer, NAMESPACE};
@@ -12,7 +13,6 @@ use understudy_etcd::messages::answer::Kind as Answered;
 use understudy_etcd::messages::command::Kind;
 use understudy_etcd::messages::etcdserverpb as pb;
 use understudy_etcd::messages::etcdserverpb::maintenance_server::Maintenance;
-use understudy_ports::access::{Who, who};
 
 /// As whose protocol this is: clients read what a server can from its version.
 pub const VERSION: &str = "3.5.16";
@@ -30,8 +30,8 @@ impl EtcdServer {
 
     /// Of all keys as they were at a revision, by default the newest. Every node reads them at the primary, so this tells whether keys
     /// changed, and not whether copies differ: `understudy cluster verify` does that.
-    async fn hash_keys(&self, who: &Who, revision: i64) -> Result<pb::HashKvResponse, Status> {
-        let head = self.head(who).await.map_err(|failure| failed(&failure))?;
+    async fn hash_keys(&self, asker: &Asker, revision: i64) -> Result<pb::HashKvResponse, Status> {
+        let head = self.check_root(asker).await?;
         let mut page = pb::RangeRequest {
             key: Bytes::from_static(&[0]),
             range_end: Bytes::from_static(&[0]),
@@ -45,7 +45,7 @@ impl EtcdServer {
         };
         let mut hash = 0;
         loop {
-            let found = self.read_pages(who, &page).await?;
+            let found = self.read_pages(&asker.who, &page, head).await?;
             for kv in &found.kvs {
                 hash = crc32c::crc32c_append(hash, &kv.encode_length_delimited_to_vec());
             }
@@ -79,10 +79,10 @@ impl Maintenance for EtcdServer {
         &self,
         request: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusResponse>, Status> {
-        let who = who(&request)?;
-        who.asks_for_each();
+        let asker = asker(&request)?;
+        asker.who.asks_for_each();
         let at = self
-            .newest(&who)
+            .newest(&asker.who)
             .await
             .map_err(|failure| failed(&failure))?;
         let header = self.header(at);
@@ -102,7 +102,7 @@ impl Maintenance for EtcdServer {
         &self,
         request: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
-        who(&request)?.asks_for_each();
+        self.check_root(&asker(&request)?).await?;
         // The store frees room by itself. etcd's answer has no header.
         Ok(Response::new(pb::DefragmentResponse::default()))
     }
@@ -111,7 +111,7 @@ impl Maintenance for EtcdServer {
         &self,
         request: Request<pb::HashRequest>,
     ) -> Result<Response<pb::HashResponse>, Status> {
-        let pb::HashKvResponse { header, hash, .. } = self.hash_keys(&who(&request)?, 0).await?;
+        let pb::HashKvResponse { header, hash, .. } = self.hash_keys(&asker(&request)?, 0).await?;
         Ok(Response::new(pb::HashResponse { header, hash }))
     }
 
@@ -119,8 +119,8 @@ impl Maintenance for EtcdServer {
         &self,
         request: Request<pb::HashKvRequest>,
     ) -> Result<Response<pb::HashKvResponse>, Status> {
-        let (who, revision) = (who(&request)?, request.get_ref().revision);
-        Ok(Response::new(self.hash_keys(&who, revision).await?))
+        let (asker, revision) = (asker(&request)?, request.get_ref().revision);
+        Ok(Response::new(self.hash_keys(&asker, revision).await?))
     }
 
     type SnapshotStream = Pin<Box<dyn Stream<Item = Result<pb::SnapshotResponse, Status>> + Send>>;
@@ -129,7 +129,7 @@ impl Maintenance for EtcdServer {
         &self,
         request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
-        who(&request)?.asks_for_each();
+        asker(&request)?.who.asks_for_each();
         Err(Status::unimplemented("use `understudy backup`"))
     }
 
@@ -137,7 +137,7 @@ impl Maintenance for EtcdServer {
         &self,
         request: Request<pb::MoveLeaderRequest>,
     ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
-        who(&request)?.asks_for_each();
+        asker(&request)?.who.asks_for_each();
         Err(not_here("use `understudy cluster transfer`"))
     }
 }

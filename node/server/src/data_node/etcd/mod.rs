@@ -3,14 +3,18 @@
 //! What changes or compares something is worked out by the primary of the namespace's one shard, by `understudy-etcd`. Any node takes a
 //! call and passes it on there (`ask`). `range` reads, `pages` and `past` what is large or older; `watch` tells what changes; `leases` knows, at
 //! the node of the primary, what nobody renewed, and `ending` ends it. `queue` has those who wait for a lock or to lead.
+//! `asker` is who calls, `permit` asks what he may do as a user of etcd, and `passwords` hashes.
 //! The other files are services, and `gateway` the same with JSON.
 
 mod answer;
 mod ask;
+mod asker;
+mod auth;
 mod cluster;
 mod election;
 pub mod ending;
 pub mod gateway;
+mod head;
 mod kv;
 mod lease;
 pub mod leases;
@@ -18,7 +22,9 @@ mod lock;
 mod maintenance;
 mod object;
 mod pages;
+mod passwords;
 mod past;
+mod permit;
 mod queue;
 mod range;
 mod sessions;
@@ -83,6 +89,7 @@ impl EtcdServer {
             pb::watch_server::WatchServer<EtcdServer>,
             pb::cluster_server::ClusterServer<EtcdServer>,
             pb::maintenance_server::MaintenanceServer<EtcdServer>,
+            pb::auth_server::AuthServer<EtcdServer>,
             v3lockpb::lock_server::LockServer<EtcdServer>,
             v3electionpb::election_server::ElectionServer<EtcdServer>
         );

@@ -4,9 +4,9 @@
 //! much ask for a part at a time, all at the revision of the first one. So what was taken back for a revision is kept (`past`), and how
 //! many keys are left for the next part: each part costs what it has, and not the whole range.
 
+use super::head::Head;
 use super::object::side_of;
 use super::past::{Past, Rest};
-
 use super::status::{failed, status};
 use super::{EtcdServer, NAMESPACE};
 use bytes::Bytes;
@@ -59,9 +59,8 @@ impl EtcdServer {
         &self,
         who: &Who,
         asked: &RangeRequest,
+        head: Head,
     ) -> Result<RangeResponse, Status> {
-        let told = |failure: Failure| failed(&failure);
-        let head = self.head(who).await.map_err(told)?;
         let newest = head.at;
         let revision = match asked.revision {
             revision if revision > newest.version.0 as i64 => {

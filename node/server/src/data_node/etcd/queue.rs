@@ -4,6 +4,7 @@
 //! before his own, so that a turn wakes one and not all.
 
 use super::EtcdServer;
+use super::asker::Asker;
 use bytes::Bytes;
 use futures::StreamExt;
 use std::time::Duration;
@@ -19,7 +20,6 @@ use understudy_etcd::messages::etcdserverpb::request_op::Request as Op;
 use understudy_etcd::messages::etcdserverpb::response_op::Response as Told;
 use understudy_etcd::messages::etcdserverpb::watch_create_request::FilterType;
 use understudy_etcd::refusal;
-use understudy_ports::access::Who;
 
 /// Of the lease for a caller who names none, in seconds, as in etcd.
 const TTL: i64 = 60;
@@ -94,9 +94,14 @@ impl Place {
     }
 }
 
-/// These services of etcd give this refusal without its code.
+/// These services of etcd give these refusals without their codes.
 pub fn as_of_queue(status: Status) -> Status {
-    match status.message() == refusal::LEASE_NOT_FOUND.text {
+    match [
+        refusal::LEASE_NOT_FOUND.text,
+        refusal::PERMISSION_DENIED.text,
+    ]
+    .contains(&status.message())
+    {
         true => Status::unknown(status.message()),
         false => status,
     }
@@ -110,7 +115,7 @@ impl EtcdServer {
     /// Waits until the lease is first in the queue. A caller who goes before that leaves the queue, so the waiting outlives his call.
     pub(super) async fn queue(
         &self,
-        who: Who,
+        asker: Asker,
         name: Bytes,
         lease: i64,
         value: Bytes,
@@ -118,19 +123,19 @@ impl EtcdServer {
         let (mut tell, told) = oneshot::channel();
         let server = self.clone();
         tokio::spawn(async move {
-            let (place, is_new) = match server.enter(&who, &name, lease, value).await {
+            let (place, is_new) = match server.enter(&asker, &name, lease, value).await {
                 Ok(entered) => entered,
                 Err(status) => return drop(tell.send(Err(status))),
             };
             let turn = tokio::select! {
-                turn = server.until_first(&who, &name, &place) => turn,
+                turn = server.until_first(&asker, &name, &place) => turn,
                 () = tell.closed() => Err(Status::cancelled("the caller went")),
             };
             let is_first = turn.is_ok();
             let is_told = tell.send(turn).is_ok();
             if is_new && !(is_first && is_told) {
                 // If this fails, the key goes with its lease.
-                let _ = server.transaction(&who, place.delete()).await;
+                let _ = server.transaction(&asker, place.delete()).await;
             }
         });
         let turn = told.await;
@@ -141,7 +146,7 @@ impl EtcdServer {
     /// Whoever is in the queue already keeps his place. True: he was not.
     async fn enter(
         &self,
-        who: &Who,
+        asker: &Asker,
         name: &[u8],
         mut lease: i64,
         value: Bytes,
@@ -152,7 +157,7 @@ impl EtcdServer {
                 id: lease,
                 ttl: TTL,
             };
-            self.ask(who, Kind::Grant(asked)).await?;
+            self.ask(asker, Kind::Grant(asked)).await?;
         }
         let sign = if lease < 0 { "-" } else { "" };
         let id = format!("/{sign}{:x}", lease.unsigned_abs());
@@ -164,7 +169,7 @@ impl EtcdServer {
         let mut asked = place.put(value.clone());
         let request = Some(Op::RequestRange(place.get()));
         asked.failure.push(pb::RequestOp { request });
-        let answer = self.transaction(who, asked).await?;
+        let answer = self.transaction(asker, asked).await?;
         place.created = revision(&answer.header);
         let first = answer.responses.into_iter().next();
         let Some(Told::ResponseRange(found)) = first.and_then(|first| first.response) else {
@@ -173,52 +178,57 @@ impl EtcdServer {
         let found = found.kvs.first().ok_or_else(expired)?;
         place.created = found.create_revision;
         if found.value != value {
-            self.transaction(who, place.put(value)).await?;
+            self.transaction(asker, place.put(value)).await?;
         }
         Ok((place, false))
     }
 
     /// The own key is looked at after the others: a lease that ended while it waited gets no turn.
-    async fn until_first(&self, who: &Who, name: &[u8], place: &Place) -> Result<Turn, Status> {
+    async fn until_first(&self, asker: &Asker, name: &[u8], place: &Place) -> Result<Turn, Status> {
         let before = pb::RangeRequest {
             max_create_revision: place.created - 1,
             keys_only: true,
             ..end_of_queue(name, SortOrder::Descend)
         };
         loop {
-            let others = self.read_range(who, before.clone()).await?;
-            let own = self.read_range(who, place.get()).await?;
+            let others = self.read_range(asker, before.clone()).await?;
+            let own = self.read_range(asker, place.get()).await?;
             if own.kvs.first().map(|own| own.create_revision) != Some(place.created) {
                 return Err(expired());
             }
             let Some(other) = others.kvs.first() else {
-                self.check_lease(who, place.lease).await?;
+                self.check_lease(asker, place.lease).await?;
                 return Ok((place.clone(), own.header));
             };
             let keys = [other.key.clone(), place.key.clone()];
-            let deleted = self.until_deleted(who, keys, revision(&others.header));
+            let deleted = self.until_deleted(asker, keys, revision(&others.header));
             timeout(LOOK_EVERY, deleted).await.unwrap_or(Ok(()))?;
         }
     }
 
     /// A lease with many keys is gone before the last of them.
-    async fn check_lease(&self, who: &Who, id: i64) -> Result<(), Status> {
+    async fn check_lease(&self, asker: &Asker, id: i64) -> Result<(), Status> {
         let asked = pb::LeaseTimeToLiveRequest { id, keys: false };
-        match self.ask(who, Kind::TimeToLive(asked)).await? {
+        match self.ask(asker, Kind::TimeToLive(asked)).await? {
             (Answered::TimeToLive(lease), _) if lease.ttl >= 0 => Ok(()),
             _ => Err(expired()),
         }
     }
 
     /// Returns when one of them was deleted after that revision, or when that cannot be known any more.
-    async fn until_deleted(&self, who: &Who, keys: [Bytes; 2], after: i64) -> Result<(), Status> {
+    async fn until_deleted(
+        &self,
+        asker: &Asker,
+        keys: [Bytes; 2],
+        after: i64,
+    ) -> Result<(), Status> {
         let watches = keys.map(|key| pb::WatchCreateRequest {
             key,
             start_revision: after + 1,
             filters: vec![FilterType::Noput.into()],
             ..pb::WatchCreateRequest::default()
         });
-        let mut told = self.watch_these(who, watches.into()).await?;
+        let mut told = self.watch_these(asker, watches.into()).await?;
         while let Some(answer) = told.next().await.transpose()? {
             if answer.canceled || !answer.events.is_empty() {
                 break;

@@ -4,7 +4,10 @@
 //! of an older revision, is put together by `pages`.
 
 use super::ask::Unanswered;
+use super::asker::Asker;
+use super::head::Head;
 use super::object::{entry_of, side_of};
+use super::permit::reading;
 use super::status::{failed, status};
 use super::{EtcdServer, NAMESPACE};
 use bytes::Bytes;
@@ -12,87 +15,99 @@ use tonic::{Request, Status};
 use understudy_etcd::messages::answer::Kind as Answered;
 use understudy_etcd::messages::command::Kind;
 use understudy_etcd::messages::etcdserverpb::{RangeRequest, RangeResponse};
-use understudy_etcd::{COMPACTED, refusal, select, to_shard_key};
+use understudy_etcd::{AUTH, COMPACTED, has_users, refusal, select, to_shard_key};
 use understudy_ports::access::Who;
 use understudy_ports::wire;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::request_log_server::RequestLog;
 use understudy_proto::{LogPosition, v1};
 
-/// How the namespace stands, at one moment.
-#[derive(Clone, Copy, Debug)]
-pub struct Head {
-    /// The newest record that somebody was told of.
-    pub at: LogPosition,
-    /// The revision up to which somebody gave up what was there before.
-    pub compacted: i64,
-}
-
-impl Head {
-    pub fn revision(&self) -> i64 {
-        self.at.version.0 as i64
-    }
-}
-
 impl EtcdServer {
     pub(super) async fn read_range(
         &self,
-        who: &Who,
+        asker: &Asker,
         asked: RangeRequest,
     ) -> Result<RangeResponse, Status> {
         if asked.key.is_empty() {
             return Err(status(refusal::EMPTY_KEY));
         }
-        if asked.revision > 0 {
-            return self.read_pages(who, &asked).await;
+        if asked.revision <= 0
+            && let Some(answer) = self.read_at_once(asker, &asked).await?
+        {
+            return Ok(answer);
         }
-        if asked.range_end.is_empty() {
-            return self.read_key(who, &asked).await;
+        let head = self
+            .head_for(asker, reading(&asked.key, &asked.range_end))
+            .await?;
+        self.read_pages(&asker.who, &asked, head).await
+    }
+
+    /// `None`: it is too large for that, or the caller has the grant to read and no more.
+    async fn read_at_once(
+        &self,
+        asker: &Asker,
+        asked: &RangeRequest,
+    ) -> Result<Option<RangeResponse>, Status> {
+        if asked.range_end.is_empty()
+            && !asker.has_token()
+            && let Some(answer) = self.read_key(&asker.who, asked).await?
+        {
+            return Ok(Some(answer));
         }
-        match self.ask(who, Kind::Range(asked.clone())).await {
+        match self.ask(asker, Kind::Range(asked.clone())).await {
             Ok((Answered::Range(mut answer), at)) => {
                 answer.header = self.header(at);
-                Ok(answer)
+                Ok(Some(answer))
             }
             Ok(_) => Err(Status::internal("an answer of another kind")),
-            Err(Unanswered::Failed(failure)) if failure.reason == Reason::TooLarge => {
-                self.read_pages(who, &asked).await
+            Err(Unanswered::Failed(failure))
+                if matches!(failure.reason, Reason::TooLarge | Reason::PermissionDenied) =>
+            {
+                Ok(None)
             }
             Err(unanswered) => Err(unanswered.into()),
         }
     }
 
-    async fn read_key(&self, who: &Who, asked: &RangeRequest) -> Result<RangeResponse, Status> {
+    /// `None`: callers have to be users, so the function has to decide.
+    async fn read_key(
+        &self,
+        who: &Who,
+        asked: &RangeRequest,
+    ) -> Result<Option<RangeResponse>, Status> {
         let key = to_shard_key(&asked.key);
         let level = match asked.serializable {
             true => v1::ReadLevel::Any,
             false => v1::ReadLevel::Primary,
         };
         let read = self.read(who, &key, level).await;
-        let (found, at) = read.map_err(|failure| failed(&failure))?;
+        let (found, has_users, at) = read.map_err(|failure| failed(&failure))?;
+        if has_users {
+            return Ok(None);
+        }
         let entry = found.as_ref().and_then(side_of).and_then(entry_of);
         if found.is_some() && entry.is_none() {
             let why = "the key holds a counter, or something else that etcd's clients cannot use; use another key, or delete it with `understudy delete`";
             return Err(Status::failed_precondition(why));
         }
         let found = entry.map(|entry| (key, entry)).into_iter().collect();
-        Ok(RangeResponse {
+        Ok(Some(RangeResponse {
             header: self.header(at),
             ..select(found, asked)
-        })
+        }))
     }
 
-    /// An object, and what the copy had reached.
+    /// An object, whether callers have to be users, and what the copy had reached.
     async fn read(
         &self,
         who: &Who,
         key: &Bytes,
         level: v1::ReadLevel,
-    ) -> Result<(Option<v1::Object>, LogPosition), Failure> {
+    ) -> Result<(Option<v1::Object>, bool, LogPosition), Failure> {
         self.check_namespace().await?;
         let asked = v1::ReadRequest {
             namespace: NAMESPACE.to_string(),
-            keys: vec![key.clone()],
+            keys: vec![key.clone(), Bytes::from_static(AUTH)],
             level: level.into(),
             ..v1::ReadRequest::default()
         };
@@ -100,8 +115,11 @@ impl EtcdServer {
             .retried(|| self.objects.read_for(who, asked.clone()))
             .await?;
         let at = wire::to_log_position(answer.token);
-        let found = answer.objects.into_iter().next();
-        Ok((found.and_then(|found| found.object), at))
+        let mut found = answer.objects.into_iter().map(|found| found.object);
+        let (object, auth) = (found.next().flatten(), found.next().flatten());
+        let has_users =
+            auth.is_some_and(|auth| side_of(&auth).is_none_or(|auth| has_users(&auth.value)));
+        Ok((object, has_users, at))
     }
 
     /// The newest revision that somebody was told of.
@@ -111,11 +129,15 @@ impl EtcdServer {
 
     pub(super) async fn head(&self, who: &Who) -> Result<Head, Failure> {
         let key = Bytes::from_static(COMPACTED);
-        let (found, at) = self.read(who, &key, v1::ReadLevel::Primary).await?;
+        let (found, has_users, at) = self.read(who, &key, v1::ReadLevel::Primary).await?;
         let digits = found.as_ref().and_then(side_of).map(|side| side.value);
         let number = digits.and_then(|digits| std::str::from_utf8(&digits).ok()?.parse().ok());
         let compacted = number.unwrap_or(0);
-        Ok(Head { at, compacted })
+        Ok(Head {
+            at,
+            compacted,
+            has_users,
+        })
     }
 
     /// The namespace's log.

@@ -2,6 +2,7 @@
 //! ranges are read before, and put into the answer afterwards.
 
 use super::EtcdServer;
+use super::asker::Asker;
 use prost::Message;
 use tonic::Status;
 use understudy_etcd::messages::answer::Kind as Answered;
@@ -12,7 +13,6 @@ use understudy_etcd::messages::etcdserverpb::{
     RangeRequest, RangeResponse, TxnRequest, TxnResponse,
 };
 use understudy_etcd::{check_transaction, refusal};
-use understudy_ports::access::Who;
 
 /// Of all ranges at older revisions in one transaction.
 const OLDER_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -23,11 +23,11 @@ type Path = Vec<(bool, usize)>;
 impl EtcdServer {
     pub(super) async fn transaction(
         &self,
-        who: &Who,
+        asker: &Asker,
         mut asked: TxnRequest,
     ) -> Result<TxnResponse, Status> {
-        let older = self.read_older(who, &mut asked).await?;
-        let (Answered::Txn(mut answer), at) = self.ask(who, Kind::Txn(asked)).await? else {
+        let older = self.read_older(asker, &mut asked).await?;
+        let (Answered::Txn(mut answer), at) = self.ask(asker, Kind::Txn(asked)).await? else {
             return Err(Status::internal("an answer of another kind"));
         };
         for (path, found) in older {
@@ -43,7 +43,7 @@ impl EtcdServer {
     /// Reads them in both branches, and leaves in their places what costs the primary next to nothing.
     async fn read_older(
         &self,
-        who: &Who,
+        asker: &Asker,
         asked: &mut TxnRequest,
     ) -> Result<Vec<(Path, RangeResponse)>, Status> {
         // The primary says why, and nothing is read for it.
@@ -52,7 +52,7 @@ impl EtcdServer {
         }
         let (mut older, mut bytes) = (Vec::new(), 0);
         for (path, range) in older_ranges(asked, &[]) {
-            match self.read_range(who, range.clone()).await {
+            match self.read_range(asker, range.clone()).await {
                 Ok(found) => {
                     bytes += found.encoded_len();
                     older.push((path, found));

@@ -85,7 +85,7 @@ impl WatchStream {
             limit: upto.version.0 + 1 - *next,
             ..v1::FollowRequest::default()
         };
-        let mut log = match self.server.follow(&self.who, asked).await {
+        let mut log = match self.server.follow(&self.asker.who, asked).await {
             Ok(log) => log,
             Err(refused) => return Ok(Some(refused)),
         };

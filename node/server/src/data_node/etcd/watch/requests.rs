@@ -3,7 +3,9 @@
 use super::follower;
 use super::stream::{Step, WatchStream};
 use super::watching::Watching;
-use crate::data_node::etcd::range::Head;
+use crate::data_node::etcd::ask::Unanswered;
+use crate::data_node::etcd::head::Head;
+use crate::data_node::etcd::permit::reading;
 use crate::data_node::etcd::status::failed;
 use bytes::Bytes;
 use std::time::Duration;
@@ -37,6 +39,23 @@ impl WatchStream {
             asked.key = Bytes::from_static(&[0]);
         }
         let head = self.head().await?;
+        match self
+            .server
+            .permit(&self.asker, head, reading(&asked.key, &asked.range_end))
+            .await
+        {
+            Ok(()) => {}
+            // Clients compare this, too.
+            Err(Unanswered::Refused(why)) => {
+                let why = format!(
+                    "rpc error: code = {:?} desc = {}",
+                    why.code(),
+                    why.message()
+                );
+                return self.refuse(head, &why).await;
+            }
+            Err(unanswered) => return Err(unanswered.into()),
+        }
         if let Some(why) = self.why_not(&asked) {
             return self.refuse(head, why).await;
         }
@@ -144,7 +163,7 @@ impl WatchStream {
     }
 
     async fn head(&self) -> Result<Head, Status> {
-        let head = self.server.head(&self.who).await;
+        let head = self.server.head(&self.asker.who).await;
         head.map_err(|failure| failed(&failure))
     }
 }

@@ -1,8 +1,10 @@
 //! Begins streams, for clients and for the node's other services, and ends them with their readers or the node.
 
 use super::stream::{Incoming, WatchStream};
+use crate::data_node::etcd::asker::{Asker, asker};
 use crate::data_node::etcd::status::{failed, status};
 use crate::data_node::etcd::{EtcdServer, NAMESPACE};
+use futures::StreamExt;
 use futures::stream::BoxStream;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -11,7 +13,6 @@ use understudy_etcd::messages::etcdserverpb::watch_request::RequestUnion;
 use understudy_etcd::messages::etcdserverpb::watch_server::Watch;
 use understudy_etcd::messages::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use understudy_etcd::refusal;
-use understudy_ports::access::{Who, who};
 use understudy_proto::v1;
 
 /// Answers of one stream that wait to be read.
@@ -27,20 +28,20 @@ impl Watch for EtcdServer {
         &self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<WatchOut>, Status> {
-        let who = who(&request)?;
+        let asker = asker(&request)?;
         let wants_leader = request.metadata().contains_key("hasleader");
         let incoming = Box::pin(request.into_inner());
         Ok(Response::new(
-            self.watch_for(who, incoming, wants_leader).await?,
+            self.watch_for(asker, incoming, wants_leader).await?,
         ))
     }
 }
 
 impl EtcdServer {
-    /// For a service that waits for something.
+    /// For a service that waits for something. A watch that is refused is an error.
     pub async fn watch_these(
         &self,
-        who: &Who,
+        asker: &Asker,
         watches: Vec<WatchCreateRequest>,
     ) -> Result<WatchOut, Status> {
         let asked = watches.into_iter().map(|watch| {
@@ -48,13 +49,19 @@ impl EtcdServer {
             Ok(WatchRequest { request_union })
         });
         let incoming = Box::pin(futures::stream::iter(asked));
-        self.watch_for(who.clone(), incoming, false).await
+        let told = self.watch_for(asker.clone(), incoming, false).await?;
+        Ok(Box::pin(told.map(|answer| match answer {
+            Ok(answer) if answer.created && answer.canceled => {
+                Err(Status::unknown(answer.cancel_reason))
+            }
+            answer => answer,
+        })))
     }
 
     /// What is told to whoever asks for these watches.
     pub async fn watch_for(
         &self,
-        who: Who,
+        asker: Asker,
         incoming: Incoming,
         wants_leader: bool,
     ) -> Result<WatchOut, Status> {
@@ -63,13 +70,15 @@ impl EtcdServer {
             namespace: NAMESPACE.to_string(),
             ..v1::FollowRequest::default()
         };
-        who.check_while_open(log)
+        asker
+            .who
+            .check_while_open(log)
             .map_err(|failure| failed(&failure))?;
         self.check_namespace()
             .await
             .map_err(|failure| failed(&failure))?;
         let (out, answers) = mpsc::channel(ANSWERS_WAITING);
-        let stream = WatchStream::new(self.clone(), who, out.clone(), wants_leader);
+        let stream = WatchStream::new(self.clone(), asker, out.clone(), wants_leader);
         let stop = self.node.stop.clone();
         tokio::spawn(async move {
             let ended = tokio::select! {

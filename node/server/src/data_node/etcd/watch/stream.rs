@@ -6,6 +6,7 @@ use super::changes::Changes;
 use super::hub::{Seat, Serial, Trouble};
 use super::watching::Watching;
 use crate::data_node::etcd::EtcdServer;
+use crate::data_node::etcd::asker::Asker;
 use crate::data_node::etcd::status::{failed, status};
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -15,7 +16,6 @@ use tokio::sync::mpsc;
 use tonic::Status;
 use understudy_etcd::messages::etcdserverpb::{WatchRequest, WatchResponse};
 use understudy_etcd::refusal;
-use understudy_ports::access::Who;
 use understudy_proto::LogPosition;
 
 /// How often a watch hears of progress that asked for it.
@@ -27,7 +27,7 @@ pub type Step = Result<(), Status>;
 
 pub struct WatchStream {
     pub server: EtcdServer,
-    pub who: Who,
+    pub asker: Asker,
     pub seat: Seat,
     pub watches: BTreeMap<Serial, Watching>,
     /// The same by the ids that the client knows.
@@ -42,14 +42,14 @@ pub struct WatchStream {
 impl WatchStream {
     pub fn new(
         server: EtcdServer,
-        who: Who,
+        asker: Asker,
         out: mpsc::Sender<Result<WatchResponse, Status>>,
         wants_leader: bool,
     ) -> WatchStream {
         WatchStream {
             seat: server.hub.seat(),
             server,
-            who,
+            asker,
             watches: BTreeMap::new(),
             serials: HashMap::new(),
             at: LogPosition::ZERO,
@@ -131,7 +131,7 @@ impl WatchStream {
 
     /// What was told is not the history any more, or what follows is not kept.
     pub async fn cancel_all(&mut self) -> Step {
-        let newest = self.server.newest(&self.who).await;
+        let newest = self.server.newest(&self.asker.who).await;
         let newest = newest.map_err(|failure| failed(&failure))?;
         while let Some(serial) = self.watches.keys().next().copied() {
             self.cancel(serial, newest.version.0 as i64).await?;

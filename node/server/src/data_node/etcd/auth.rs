@@ -1,0 +1,237 @@
+//! The service `Auth`. The primary keeps users and roles, and decides what each may do; this node hashes passwords and makes tokens.
+
+use super::EtcdServer;
+use super::ask::Unanswered;
+use super::asker::{Asker, asker, hash_of_token};
+use super::passwords;
+use super::status::{failed, status};
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use tonic::{Request, Response, Status};
+use understudy_etcd::messages::auth_command::Kind;
+use understudy_etcd::messages::etcdserverpb as pb;
+use understudy_etcd::messages::etcdserverpb::auth_server::Auth;
+use understudy_etcd::messages::{AuthAnswer, Login, NewPassword};
+use understudy_etcd::refusal;
+
+type Header = Option<pb::ResponseHeader>;
+
+impl EtcdServer {
+    async fn pass_on<M>(
+        &self,
+        request: Request<M>,
+        kind: fn(M) -> Kind,
+    ) -> Result<(AuthAnswer, Header), Status> {
+        let asker = asker(&request)?;
+        Ok(self.ask_auth(&asker, kind(request.into_inner())).await?)
+    }
+
+    /// Nothing is hashed for a caller who is no root. An empty password is none.
+    async fn new_password(
+        &self,
+        asker: &Asker,
+        name: String,
+        password: String,
+        hashed: &str,
+    ) -> Result<NewPassword, Status> {
+        self.check_root(asker).await?;
+        if !hashed.is_empty() {
+            return Err(Status::invalid_argument(
+                "hashes of bcrypt are not taken; give the password itself",
+            ));
+        }
+        let password = match password.is_empty() {
+            true => None,
+            false => Some(passwords::hash(password).await?),
+        };
+        Ok(NewPassword {
+            name,
+            password,
+            no_password: false,
+        })
+    }
+}
+
+#[tonic::async_trait]
+impl Auth for EtcdServer {
+    async fn auth_enable(
+        &self,
+        request: Request<pb::AuthEnableRequest>,
+    ) -> Result<Response<pb::AuthEnableResponse>, Status> {
+        let (_, header) = self.pass_on(request, Kind::Enable).await?;
+        Ok(Response::new(pb::AuthEnableResponse { header }))
+    }
+
+    async fn auth_disable(
+        &self,
+        request: Request<pb::AuthDisableRequest>,
+    ) -> Result<Response<pb::AuthDisableResponse>, Status> {
+        let (_, header) = self.pass_on(request, Kind::Disable).await?;
+        Ok(Response::new(pb::AuthDisableResponse { header }))
+    }
+
+    async fn auth_status(
+        &self,
+        request: Request<pb::AuthStatusRequest>,
+    ) -> Result<Response<pb::AuthStatusResponse>, Status> {
+        let (answer, header) = self.pass_on(request, Kind::Status).await?;
+        let state = answer.state.unwrap_or_default();
+        Ok(Response::new(pb::AuthStatusResponse {
+            header,
+            enabled: state.is_on,
+            auth_revision: state.changes + 1,
+        }))
+    }
+
+    async fn authenticate(
+        &self,
+        request: Request<pb::AuthenticateRequest>,
+    ) -> Result<Response<pb::AuthenticateResponse>, Status> {
+        // Whoever has the grant to read may log in, so the node writes the token for him.
+        let head = self.head(&asker(&request)?.who).await;
+        if !head.map_err(|failure| failed(&failure))?.has_users {
+            return Err(status(refusal::AUTH_NOT_ENABLED));
+        }
+        let itself = Asker::plain(self.node.access.itself());
+        let pb::AuthenticateRequest { name, password } = request.into_inner();
+        let kept = match self.ask_auth(&itself, Kind::PasswordOf(name.clone())).await {
+            Ok((answer, _)) => answer.password,
+            Err(Unanswered::Refused(why)) if why.message() == refusal::AUTH_FAILED.text => None,
+            Err(unanswered) => return Err(unanswered.into()),
+        };
+        if !passwords::is_right(password, kept.clone()).await? {
+            return Err(status(refusal::AUTH_FAILED));
+        }
+        let token = URL_SAFE_NO_PAD.encode(rand::random::<[u8; 24]>());
+        let login = Login {
+            name,
+            password: kept,
+            token: hash_of_token(token.as_bytes()),
+        };
+        let (_, header) = self.ask_auth(&itself, Kind::Login(login)).await?;
+        Ok(Response::new(pb::AuthenticateResponse { header, token }))
+    }
+
+    async fn user_add(
+        &self,
+        request: Request<pb::AuthUserAddRequest>,
+    ) -> Result<Response<pb::AuthUserAddResponse>, Status> {
+        let (asker, asked) = (asker(&request)?, request.into_inner());
+        let new = self.new_password(&asker, asked.name, asked.password, &asked.hashed_password);
+        let no_password = asked.options.is_some_and(|options| options.no_password);
+        let new = NewPassword {
+            no_password,
+            ..new.await?
+        };
+        let (_, header) = self.ask_auth(&asker, Kind::UserAdd(new)).await?;
+        Ok(Response::new(pb::AuthUserAddResponse { header }))
+    }
+
+    async fn user_get(
+        &self,
+        request: Request<pb::AuthUserGetRequest>,
+    ) -> Result<Response<pb::AuthUserGetResponse>, Status> {
+        let (answer, header) = self.pass_on(request, Kind::UserGet).await?;
+        let roles = answer.names;
+        Ok(Response::new(pb::AuthUserGetResponse { header, roles }))
+    }
+
+    async fn user_list(
+        &self,
+        request: Request<pb::AuthUserListRequest>,
+    ) -> Result<Response<pb::AuthUserListResponse>, Status> {
+        let (answer, header) = self.pass_on(request, Kind::UserList).await?;
+        let users = answer.names;
+        Ok(Response::new(pb::AuthUserListResponse { header, users }))
+    }
+
+    async fn user_delete(
+        &self,
+        request: Request<pb::AuthUserDeleteRequest>,
+    ) -> Result<Response<pb::AuthUserDeleteResponse>, Status> {
+        let (_, header) = self.pass_on(request, Kind::UserDelete).await?;
+        Ok(Response::new(pb::AuthUserDeleteResponse { header }))
+    }
+
+    async fn user_change_password(
+        &self,
+        request: Request<pb::AuthUserChangePasswordRequest>,
+    ) -> Result<Response<pb::AuthUserChangePasswordResponse>, Status> {
+        let (asker, asked) = (asker(&request)?, request.into_inner());
+        let new = self.new_password(&asker, asked.name, asked.password, &asked.hashed_password);
+        let (_, header) = self
+            .ask_auth(&asker, Kind::UserChangePassword(new.await?))
+            .await?;
+        Ok(Response::new(pb::AuthUserChangePasswordResponse { header }))
+    }
+
+    async fn user_grant_role(
+        &self,
+        request: Request<pb::AuthUserGrantRoleRequest>,
+    ) -> Result<Response<pb::AuthUserGrantRoleResponse>, Status> {
+        let (_, header) = self.pass_on(request, Kind::UserGrantRole).await?;
+        Ok(Response::new(pb::AuthUserGrantRoleResponse { header }))
+    }
+
+    async fn user_revoke_role(
+        &self,
+        request: Request<pb::AuthUserRevokeRoleRequest>,
+    ) -> Result<Response<pb::AuthUserRevokeRoleResponse>, Status> {
+        let (_, header) = self.pass_on(request, Kind::UserRevokeRole).await?;
+        Ok(Response::new(pb::AuthUserRevokeRoleResponse { header }))
+    }
+
+    async fn role_add(
+        &self,
+        request: Request<pb::AuthRoleAddRequest>,
+    ) -> Result<Response<pb::AuthRoleAddResponse>, Status> {
+        let (_, header) = self.pass_on(request, Kind::RoleAdd).await?;
+        Ok(Response::new(pb::AuthRoleAddResponse { header }))
+    }
+
+    async fn role_get(
+        &self,
+        request: Request<pb::AuthRoleGetRequest>,
+    ) -> Result<Response<pb::AuthRoleGetResponse>, Status> {
+        let (answer, header) = self.pass_on(request, Kind::RoleGet).await?;
+        let perm = answer.permissions;
+        Ok(Response::new(pb::AuthRoleGetResponse { header, perm }))
+    }
+
+    async fn role_list(
+        &self,
+        request: Request<pb::AuthRoleListRequest>,
+    ) -> Result<Response<pb::AuthRoleListResponse>, Status> {
+        let (answer, header) = self.pass_on(request, Kind::RoleList).await?;
+        let roles = answer.names;
+        Ok(Response::new(pb::AuthRoleListResponse { header, roles }))
+    }
+
+    async fn role_delete(
+        &self,
+        request: Request<pb::AuthRoleDeleteRequest>,
+    ) -> Result<Response<pb::AuthRoleDeleteResponse>, Status> {
+        let (_, header) = self.pass_on(request, Kind::RoleDelete).await?;
+        Ok(Response::new(pb::AuthRoleDeleteResponse { header }))
+    }
+
+    async fn role_grant_permission(
+        &self,
+        request: Request<pb::AuthRoleGrantPermissionRequest>,
+    ) -> Result<Response<pb::AuthRoleGrantPermissionResponse>, Status> {
+        let (_, header) = self.pass_on(request, Kind::RoleGrantPermission).await?;
+        Ok(Response::new(pb::AuthRoleGrantPermissionResponse {
+            header,
+        }))
+    }
+
+    async fn role_revoke_permission(
+        &self,
+        request: Request<pb::AuthRoleRevokePermissionRequest>,
+    ) -> Result<Response<pb::AuthRoleRevokePermissionResponse>, Status> {
+        let (_, header) = self.pass_on(request, Kind::RoleRevokePermission).await?;
+        Ok(Response::new(pb::AuthRoleRevokePermissionResponse {
+            header,
+        }))
+    }
+}

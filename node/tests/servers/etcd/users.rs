@@ -1,0 +1,74 @@
+//! Users over gRPC, and the calls for which etcd 3.5.16 asks for less than Understudy does.
+
+use super::calls::Caller;
+use super::enable;
+use super::json::Poster;
+use crate::nodes::run;
+use tonic::{Code, Request};
+use understudy_etcd::messages::etcdserverpb as pb;
+use understudy_etcd::messages::etcdserverpb::auth_client::AuthClient;
+use understudy_etcd::messages::etcdserverpb::kv_client::KvClient;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_counts_at_every_node_and_little_is_done_without_one() {
+    let folder = tempfile::tempdir().unwrap();
+    run(folder.path(), async |addresses, _| {
+        enable(&addresses[..]).await;
+        let (mut caller, mut poster) = (Caller::new(&addresses[1..]), Poster::new(&addresses[1..]));
+        caller.call("grant 1 2").await;
+        caller.call("put mortal 1 lease=1").await;
+        for call in [
+            r#"auth/user/add {"name":"root","password":"r"}"#,
+            r#"auth/user/grant {"user":"root","role":"root"}"#,
+            "auth/enable {}",
+        ] {
+            assert_eq!(poster.call(call).await, "{}");
+        }
+        for call in ["grant 2 5", "lease 1", "leases", "compact r1", "txn ?"] {
+            assert_eq!(
+                caller.call(call).await,
+                "refused with code 3: etcdserver: user name is empty"
+            );
+        }
+        for path in [
+            "maintenance/alarm",
+            "maintenance/defragment",
+            "maintenance/hash",
+            "maintenance/hashkv",
+            "lock/lock",
+            "election/campaign",
+            "election/observe",
+        ] {
+            let told = poster.call(&format!("{path} {{}}")).await;
+            assert!(told.contains("user name is empty"), "{path}: {told}");
+        }
+
+        let (name, password) = ("root".to_string(), "r".to_string());
+        let mut client = AuthClient::new(caller.next());
+        let token = client
+            .authenticate(pb::AuthenticateRequest { name, password })
+            .await;
+        let token = token.unwrap().into_inner().token;
+        let mut get = async |token: &str| {
+            let mut asked = Request::new(pb::RangeRequest {
+                key: "mortal".into(),
+                ..pb::RangeRequest::default()
+            });
+            asked.metadata_mut().insert("token", token.parse().unwrap());
+            KvClient::new(caller.next()).range(asked).await
+        };
+        for _ in 0..3 {
+            get(&token).await.unwrap();
+        }
+        assert_eq!(
+            get("other").await.unwrap_err().code(),
+            Code::Unauthenticated
+        );
+        // The node is no user, and still ends leases.
+        super::until("the lease ends", async || {
+            (get(&token).await.unwrap().get_ref().count == 0).then_some(())
+        })
+        .await;
+    })
+    .await;
+}
