@@ -1,6 +1,7 @@
 //! Calls, watches and leases while the primary changes, and after a forced promotion took revisions back.
 
 use super::calls::Caller;
+use super::json::Poster;
 use super::watcher::{Watcher, everything};
 use super::{PATIENCE, enable, make, native, until};
 use crate::nodes::{process, run};
@@ -188,6 +189,13 @@ async fn forced_promotion() {
     assert_eq!(watcher.until_progress(lost).await.len(), 20);
     primary.stop().await;
     let secondary = start(behind_name).await;
+    // Meanwhile the copy tells what it has to those who take that.
+    let mut poster = Poster::new(std::slice::from_ref(&secondary.address));
+    let stale = r#"kv/range {"key":<a>,"range_end":<b>,"serializable":true}"#;
+    until("the copy answers", async || {
+        poster.call(stale).await.contains("<1>").then_some(())
+    })
+    .await;
     until("it is promoted", async || {
         let shown = cluster
             .show_promotion("etcd", 0, behind, None, 0)

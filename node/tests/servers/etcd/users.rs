@@ -43,6 +43,19 @@ async fn a_token_counts_at_every_node_and_little_is_done_without_one() {
             assert!(told.contains("user name is empty"), "{path}: {told}");
         }
 
+        // A copy may not have heard of it yet.
+        for end in ["", r#","range_end":<n>"#] {
+            let stale = format!(r#"kv/range {{"key":<mortal>,"serializable":true{end}}}"#);
+            super::until("copies refuse", async || {
+                poster
+                    .call(&stale)
+                    .await
+                    .contains("user name is empty")
+                    .then_some(())
+            })
+            .await;
+        }
+
         let (name, password) = ("root".to_string(), "r".to_string());
         let mut client = AuthClient::new(caller.next());
         let token = client

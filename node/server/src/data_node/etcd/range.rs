@@ -15,7 +15,7 @@ use tonic::{Request, Status};
 use understudy_etcd::messages::answer::Kind as Answered;
 use understudy_etcd::messages::command::Kind;
 use understudy_etcd::messages::etcdserverpb::{RangeRequest, RangeResponse};
-use understudy_etcd::{AUTH, COMPACTED, has_users, refusal, select, to_shard_key};
+use understudy_etcd::{AUTH, COMPACTED, Keys, has_users, refusal, select, to_shard_key};
 use understudy_ports::access::Who;
 use understudy_ports::wire;
 use understudy_proto::failure::{Failure, Reason};
@@ -48,11 +48,14 @@ impl EtcdServer {
         asker: &Asker,
         asked: &RangeRequest,
     ) -> Result<Option<RangeResponse>, Status> {
-        if asked.range_end.is_empty()
-            && !asker.has_token()
-            && let Some(answer) = self.read_key(&asker.who, asked).await?
-        {
-            return Ok(Some(answer));
+        let plainly = match () {
+            () if asker.has_token() => None,
+            () if asked.range_end.is_empty() => self.read_key(&asker.who, asked).await?,
+            () if asked.serializable => self.read_copy(&asker.who, asked).await,
+            () => None,
+        };
+        if plainly.is_some() {
+            return Ok(plainly);
         }
         match self.ask(asker, Kind::Range(asked.clone())).await {
             Ok((Answered::Range(mut answer), at)) => {
@@ -95,6 +98,32 @@ impl EtcdServer {
             header: self.header(at),
             ..select(found, asked)
         }))
+    }
+
+    /// A range as the nearest copy has it, also while there is no primary. `None`: it is more than a page, or the function has to decide.
+    async fn read_copy(&self, who: &Who, asked: &RangeRequest) -> Option<RangeResponse> {
+        let (start, end) = Keys::new(&asked.key, &asked.range_end).bounds();
+        let scan = v1::ScanRequest {
+            namespace: NAMESPACE.to_string(),
+            start,
+            end,
+            level: v1::ReadLevel::Any.into(),
+            ..v1::ScanRequest::default()
+        };
+        let page = self.objects.scan_for(who, scan).await.ok()?;
+        let (_, has_users, _) = self
+            .read(who, &Bytes::from_static(COMPACTED), v1::ReadLevel::Any)
+            .await
+            .ok()?;
+        if has_users || !page.page_token.is_empty() {
+            return None;
+        }
+        let entry = |object: &v1::Object| Some((object.key.clone(), entry_of(side_of(object)?)?));
+        let found = page.objects.iter().map(entry).collect::<Option<_>>()?;
+        Some(RangeResponse {
+            header: self.header(wire::to_log_position(Some(*page.tokens.get(&0)?))),
+            ..select(found, asked)
+        })
     }
 
     /// An object, whether callers have to be users, and what the copy had reached.
