@@ -6,7 +6,7 @@ use crate::messages::{Answer, Command, Shown};
 use crate::refusal::{self, Stop};
 use crate::state::Working;
 use crate::transaction::{check as check_transaction, transaction};
-use crate::write::{check_put, delete_range, may_put, put};
+use crate::write::{check_lease, check_put, delete_range, may_put, put};
 use crate::{alarm, auth, lease, range};
 use bytes::Bytes;
 use prost::Message;
@@ -96,6 +96,8 @@ fn run(state: &mut Working<'_>, asked: &Kind, now_s: u64) -> Result<Answered, St
     Ok(match asked {
         Kind::Range(asked) => Answered::Range(range::range(state, asked)?),
         Kind::Put(asked) => {
+            // Outside a transaction etcd looks at the lease first.
+            check_lease(state, asked)?;
             may_put(state, asked)?;
             Answered::Put(put(state, asked)?)
         }

@@ -59,7 +59,7 @@ fn check_form(asked: &TxnRequest, depth: usize) -> Result<(), Stop> {
 pub fn transaction(state: &mut Working<'_>, asked: &TxnRequest) -> Result<TxnResponse, Stop> {
     let mut succeeded = VecDeque::new();
     compare(state, asked, &mut succeeded)?;
-    may_run(state, asked, &mut succeeded.clone())?;
+    may_run(state, &chosen(asked, &mut succeeded.clone()))?;
     let mut answer = run(state, asked, &mut succeeded)?;
     answer.header = header(state.seen_revision());
     Ok(answer)
@@ -148,18 +148,28 @@ fn next(succeeded: &mut VecDeque<bool>) -> bool {
         .expect("each was compared, in this order")
 }
 
-/// All that is refused is refused before anything is written.
-fn may_run(
-    state: &mut Working<'_>,
-    asked: &TxnRequest,
-    succeeded: &mut VecDeque<bool>,
-) -> Result<(), Stop> {
+/// The operations that will run, in their order.
+fn chosen<'a>(asked: &'a TxnRequest, succeeded: &mut VecDeque<bool>) -> Vec<&'a Request> {
+    let mut ops = Vec::new();
     for op in branch(asked, next(succeeded)) {
         match &op.request {
-            Some(Request::RequestPut(asked)) => may_put(state, asked)?,
-            Some(Request::RequestRange(asked)) => range::check_revision(state, asked.revision)?,
-            Some(Request::RequestTxn(asked)) => may_run(state, asked, succeeded)?,
-            _ => {}
+            Some(Request::RequestTxn(asked)) => ops.extend(chosen(asked, succeeded)),
+            op => ops.extend(op),
+        }
+    }
+    ops
+}
+
+/// All that is refused is refused before anything is written: as in etcd, puts before ranges.
+fn may_run(state: &mut Working<'_>, ops: &[&Request]) -> Result<(), Stop> {
+    for op in ops {
+        if let Request::RequestPut(asked) = op {
+            may_put(state, asked)?;
+        }
+    }
+    for op in ops {
+        if let Request::RequestRange(asked) = op {
+            range::check_revision(state, asked.revision)?;
         }
     }
     Ok(())

@@ -30,6 +30,10 @@ pub fn may_put(state: &mut Working<'_>, asked: &PutRequest) -> Result<(), Stop> 
     if is_kept && state.entry_before(&to_shard_key(&asked.key))?.is_none() {
         return Err(refusal::KEY_NOT_FOUND.into());
     }
+    check_lease(state, asked)
+}
+
+pub fn check_lease(state: &mut Working<'_>, asked: &PutRequest) -> Result<(), Stop> {
     if asked.lease != 0 && state.ttl(asked.lease)?.is_none() {
         return Err(refusal::LEASE_NOT_FOUND.into());
     }
