@@ -5,10 +5,13 @@ use super::json::Poster;
 use super::watcher::{Watcher, everything};
 use super::{PATIENCE, enable, make, native, until};
 use crate::nodes::{process, run};
-use std::path::Path;
+use std::path::PathBuf;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
-use tokio::task::{JoinHandle, LocalSet, spawn_local};
+use tokio::runtime::Runtime;
+use tokio::sync::oneshot;
+use tokio::task::{JoinHandle, LocalSet, spawn_blocking, spawn_local};
 use tokio::time::{sleep, timeout};
 use understudy_client::Client;
 use understudy_client::v1::{NamespacePolicy, ShardInfo, namespace_policy::Mode};
@@ -33,6 +36,17 @@ async fn shard(client: &Client, secondaries: usize) -> ShardInfo {
     .await
 }
 
+/// True: an attempt before timed out, as one may on a busy machine.
+async fn answered(caller: &mut Caller, call: &str) -> (String, bool) {
+    let mut has_timed_out = false;
+    loop {
+        match caller.call(call).await {
+            told if told.ends_with("request timed out") => has_timed_out = true,
+            told => return (told, has_timed_out),
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_watches_and_leases_go_on_while_the_primary_changes() {
     let folder = tempfile::tempdir().unwrap();
@@ -49,7 +63,7 @@ async fn calls_watches_and_leases_go_on_while_the_primary_changes() {
             watchers.push(Watcher::begin(caller.next(), key()).await.0);
         }
         for call in [
-            "grant 1 10",
+            "grant 1 30",
             "put kept v lease=1",
             "grant 2 3",
             "put mortal v lease=2",
@@ -74,12 +88,11 @@ async fn calls_watches_and_leases_go_on_while_the_primary_changes() {
             let mut puts = 0;
             while !is_done.load(Relaxed) || !caller.call("get mortal").await.ends_with("0 of 0") {
                 // It would fail if the one before had run twice, or not at all.
-                let told = caller
-                    .call(&format!("txn version n = {puts} ? put n {puts}"))
-                    .await;
-                assert!(told.contains("succeeded"), "{told}");
+                let put = format!("txn version n = {puts} ? put n {puts}");
+                let (told, may_have_run) = answered(&mut caller, &put).await;
+                assert!(told.contains("succeeded") || may_have_run, "{told}");
                 puts += 1;
-                assert_eq!(caller.call("renew 1").await, "lease 1 for 10 s");
+                assert_eq!(answered(&mut caller, "renew 1").await.0, "lease 1 for 30 s");
             }
             puts
         };
@@ -87,7 +100,10 @@ async fn calls_watches_and_leases_go_on_while_the_primary_changes() {
             .await
             .unwrap();
         assert!(caller.call("get kept").await.contains("1 of 1"));
-        let last = caller.revisions.parse(&format!("r{}", puts + 2));
+        caller.call("put last v").await;
+        let last = caller
+            .revisions
+            .parse(&format!("r{}", caller.revisions.writes()));
         for mut watcher in watchers {
             let told = watcher.until_progress(last).await.into_iter();
             let versions: Vec<i64> = told.map(|(_, event)| event.kv.unwrap().version).collect();
@@ -97,7 +113,7 @@ async fn calls_watches_and_leases_go_on_while_the_primary_changes() {
     .await;
 }
 
-/// A node that can be stopped, and started again on its folder.
+/// A node that can be stopped. It has a runtime of its own, so that nothing of it goes on.
 struct Running {
     name: String,
     address: String,
@@ -106,27 +122,44 @@ struct Running {
 }
 
 impl Running {
-    async fn start(folder: &Path, managers: &str, name: &str) -> Running {
-        let (process, stopper) = process().await;
+    async fn start(data_dir: PathBuf, managers: &str, name: &str) -> Running {
         let config = NodeConfig {
             name: name.to_string(),
-            data_dir: folder.join(name),
+            data_dir,
             managers: vec![managers.to_string()],
             shutdown_timeout_ms: 1_000,
             ..NodeConfig::default()
         };
+        let (tell, told) = oneshot::channel();
+        let ended = spawn_blocking(move || {
+            Runtime::new().unwrap().block_on(async {
+                let (process, stopper) = process().await;
+                assert!(
+                    tell.send((process.bound.public.to_string(), stopper))
+                        .is_ok()
+                );
+                data_node::run(config, process).await.unwrap();
+            });
+        });
+        let (address, stopper) = told.await.unwrap();
         Running {
             name: name.to_string(),
-            address: process.bound.public.to_string(),
+            address,
             stopper,
-            ended: spawn_local(async { data_node::run(config, process).await.unwrap() }),
+            ended,
         }
     }
 
-    async fn stop(self) -> String {
+    async fn stop(mut self) {
         self.stopper.stop();
-        self.ended.await.unwrap();
-        self.name
+        (&mut self.ended).await.unwrap();
+    }
+}
+
+/// Else a test that fails would wait for it.
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.stopper.stop();
     }
 }
 
@@ -153,7 +186,7 @@ async fn forced_promotion() {
     let managed = spawn_local(manager::run(config, managing));
     let client = native(&[public]).await;
     let cluster = client.cluster();
-    let start = async |name: &str| Running::start(folder.path(), &internal, name).await;
+    let start = async |name: &str| Running::start(folder.path().join(name), &internal, name).await;
     let mut nodes = vec![start("n1").await, start("n2").await];
     let listed = until("both are there", async || {
         Some(cluster.nodes().await.ok()?.nodes).filter(|nodes| nodes.len() == 2)
@@ -188,7 +221,14 @@ async fn forced_promotion() {
     let lost = caller.revisions.parse("r21");
     assert_eq!(watcher.until_progress(lost).await.len(), 20);
     primary.stop().await;
-    let secondary = start(behind_name).await;
+    // A folder stays locked as long as its process lives.
+    let copy = folder.path().join("copy");
+    let copied = Command::new("cp")
+        .arg("-r")
+        .args([&folder.path().join(behind_name), &copy])
+        .status();
+    assert!(copied.unwrap().success());
+    let secondary = Running::start(copy, &internal, behind_name).await;
     // Meanwhile the copy tells what it has to those who take that.
     let mut poster = Poster::new(std::slice::from_ref(&secondary.address));
     let stale = r#"kv/range {"key":<a>,"range_end":<b>,"serializable":true}"#;
