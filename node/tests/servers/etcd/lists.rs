@@ -132,3 +132,25 @@ async fn a_list_in_parts_is_that_of_its_first_revision() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_serializable_read_finds_what_was_written_at_the_same_node() {
+    let folder = tempfile::tempdir().unwrap();
+    run(folder.path(), async |addresses, _| {
+        enable(&addresses[..]).await;
+        for (round, address) in addresses[1..].iter().cycle().take(12).enumerate() {
+            let mut poster = super::json::Poster::new(std::slice::from_ref(address));
+            let end = ["", r#","range_end":<b>"#][round % 2];
+            poster
+                .call(&format!(r#"kv/put {{"key":<a>,"value":<{round}>}}"#))
+                .await;
+            let told = poster
+                .call(&format!(
+                    r#"kv/range {{"key":<a>,"serializable":true{end}}}"#
+                ))
+                .await;
+            assert!(told.contains(&format!("<{round}>")), "{told}");
+        }
+    })
+    .await;
+}

@@ -35,6 +35,7 @@ mod watch;
 use super::node::Node;
 use super::services::objects::ObjectsServer;
 use super::services::request_log::RequestLogServer;
+use parking_lot::Mutex;
 use past::Pasts;
 use sessions::Sessions;
 use std::sync::Arc;
@@ -56,6 +57,8 @@ pub struct EtcdServer {
     sessions: Arc<Sessions>,
     pasts: Arc<Pasts>,
     hub: Arc<Hub>,
+    /// The newest position that an answer of this node named. Its copy hears of a commit after the client does.
+    told: Arc<Mutex<LogPosition>>,
     /// The port has TLS.
     encrypted: bool,
 }
@@ -68,6 +71,7 @@ impl EtcdServer {
             sessions: Arc::default(),
             pasts: Arc::default(),
             hub: Arc::default(),
+            told: Arc::new(Mutex::new(LogPosition::ZERO)),
             node,
             encrypted,
         }
@@ -97,6 +101,7 @@ impl EtcdServer {
 
     /// What stands at the head of an answer. Clients leave a server whose term falls.
     fn header(&self, at: LogPosition) -> Option<pb::ResponseHeader> {
+        self.note_told(at);
         let directory = self.node.directory.read();
         let namespace = directory.namespace(NAMESPACE);
         let shard = namespace.and_then(|namespace| namespace.shard(0));
@@ -108,6 +113,11 @@ impl EtcdServer {
             revision: at.version.0 as i64,
             raft_term: epoch.0,
         })
+    }
+
+    fn note_told(&self, at: LogPosition) {
+        let mut told = self.told.lock();
+        *told = at.max(*told);
     }
 
     fn cluster_id(&self) -> u64 {

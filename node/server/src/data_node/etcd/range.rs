@@ -2,6 +2,9 @@
 //!
 //! One key comes from the primary as it does for every client, a range at one moment from the function. What is too large for that, or
 //! of an older revision, is put together by `pages`.
+//!
+//! A serializable read is answered by the nearest copy, unless that is behind what this node told anybody: clients of etcd count on
+//! reading at a member what they wrote there.
 
 use super::ask::Unanswered;
 use super::asker::Asker;
@@ -83,7 +86,11 @@ impl EtcdServer {
             true => v1::ReadLevel::Any,
             false => v1::ReadLevel::Primary,
         };
-        let read = self.read(who, &key, level).await;
+        let told = *self.told.lock();
+        let mut read = self.read(who, &key, level).await;
+        if asked.serializable && read.as_ref().is_ok_and(|(.., at)| *at < told) {
+            read = self.read(who, &key, v1::ReadLevel::Primary).await;
+        }
         let (found, has_users, at) = read.map_err(|failure| failed(&failure))?;
         if has_users {
             return Ok(None);
@@ -100,7 +107,8 @@ impl EtcdServer {
         }))
     }
 
-    /// A range as the nearest copy has it, also while there is no primary. `None`: it is more than a page, or the function has to decide.
+    /// A range as the nearest copy has it, also while there is no primary. `None`: it is more than a page, the copy is behind,
+    /// or the function has to decide.
     async fn read_copy(&self, who: &Who, asked: &RangeRequest) -> Option<RangeResponse> {
         let (start, end) = Keys::new(&asked.key, &asked.range_end).bounds();
         let scan = v1::ScanRequest {
@@ -110,18 +118,20 @@ impl EtcdServer {
             level: v1::ReadLevel::Any.into(),
             ..v1::ScanRequest::default()
         };
+        let told = *self.told.lock();
         let page = self.objects.scan_for(who, scan).await.ok()?;
+        let at = wire::to_log_position(Some(*page.tokens.get(&0)?));
         let (_, has_users, _) = self
             .read(who, &Bytes::from_static(COMPACTED), v1::ReadLevel::Any)
             .await
             .ok()?;
-        if has_users || !page.page_token.is_empty() {
+        if has_users || at < told || !page.page_token.is_empty() {
             return None;
         }
         let entry = |object: &v1::Object| Some((object.key.clone(), entry_of(side_of(object)?)?));
         let found = page.objects.iter().map(entry).collect::<Option<_>>()?;
         Some(RangeResponse {
-            header: self.header(wire::to_log_position(Some(*page.tokens.get(&0)?))),
+            header: self.header(at),
             ..select(found, asked)
         })
     }
