@@ -1,14 +1,16 @@
 //! A stream reads the log by itself: for a watch that begins in the past, and for what did not fit into its inbox.
 //!
-//! It reads up to where the hub stood, and no faster than its client. What comes after that is in the inbox meanwhile.
+//! It reads up to where the hub stood, and no faster than its client. What comes after that is in the inbox meanwhile. As from etcd, an
+//! answer then has the events of many revisions: those of one message of the log.
 
 use super::changes::Changes;
 use super::follower::PAUSE;
-use super::hub::Serial;
+use super::hub::{Delivery, Serial};
 use super::index::Index;
 use super::stream::{Step, WatchStream};
 use crate::data_node::etcd::status::status;
 use futures::StreamExt;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
@@ -94,24 +96,30 @@ impl WatchStream {
                 Ok(message) => message.records,
                 Err(refused) => return Ok(Some(refused)),
             };
-            for record in &records {
-                let changes = Changes::of(record);
-                if changes.at.epoch > upto.epoch {
-                    // Of another history, since a forced promotion.
-                    return Ok(Some(
-                        Failure::no(Reason::Compacted, "it was cut off").into(),
-                    ));
-                }
-                let mut matches = Vec::new();
-                for (event, (key, _)) in changes.events.iter().enumerate() {
-                    index.find(key, |serial| matches.push((serial, event)));
-                }
-                if !matches.is_empty() {
-                    self.tell(&changes, matches).await?;
-                }
-                *next = changes.at.version.0 + 1;
+            let deliveries: Vec<Delivery> = records
+                .iter()
+                .map(|record| delivery(index, record))
+                .collect();
+            let Some(last) = deliveries.last().map(|last| last.changes.at) else {
+                continue;
+            };
+            if last.epoch > upto.epoch {
+                // Of another history, since a forced promotion.
+                return Ok(Some(
+                    Failure::no(Reason::Compacted, "it was cut off").into(),
+                ));
             }
+            self.tell(&deliveries).await?;
+            *next = last.version.0 + 1;
         }
         Ok(None)
     }
+}
+
+fn delivery(index: &Index<Serial>, record: &v1::LogRecord) -> Delivery {
+    let (changes, mut matches) = (Arc::new(Changes::of(record)), Vec::new());
+    for (event, (key, _)) in changes.events.iter().enumerate() {
+        index.find(key, |serial| matches.push((serial, event)));
+    }
+    Delivery { changes, matches }
 }

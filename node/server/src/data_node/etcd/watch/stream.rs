@@ -2,8 +2,7 @@
 //!
 //! One task does all that a stream does, a step at a time. So whatever names a revision, such as progress, comes after all events up to it.
 
-use super::changes::Changes;
-use super::hub::{Seat, Serial, Trouble};
+use super::hub::{Delivery, Seat, Serial, Trouble};
 use super::watching::Watching;
 use crate::data_node::etcd::EtcdServer;
 use crate::data_node::etcd::asker::Asker;
@@ -15,6 +14,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tonic::Status;
 use understudy_etcd::messages::etcdserverpb::{WatchRequest, WatchResponse};
+use understudy_etcd::messages::mvccpb::Event;
 use understudy_etcd::refusal;
 use understudy_proto::LogPosition;
 
@@ -83,7 +83,7 @@ impl WatchStream {
             _ => {}
         }
         for delivery in taken.deliveries {
-            self.tell(&delivery.changes, delivery.matches).await?;
+            self.tell(&[delivery]).await?;
         }
         if let (Some(after), Some(through)) = (taken.missed_after, taken.through) {
             self.tell_missed(after, through).await?;
@@ -92,17 +92,26 @@ impl WatchStream {
         Ok(())
     }
 
-    /// A record, to the watches that its events concern. One may have ended meanwhile.
-    pub async fn tell(&self, changes: &Changes, mut matches: Vec<(Serial, usize)>) -> Step {
-        let header = self.server.header(changes.at);
-        matches.sort_unstable();
-        for matches in matches.chunk_by(|one, next| one.0 == next.0) {
-            let watch = self.watches.get(&matches[0].0);
-            let Some(watch) = watch.filter(|watch| watch.from <= changes.at.version.0 as i64)
-            else {
-                continue;
-            };
-            let parts = watch.parts(matches.iter().map(|(_, event)| &changes.events[*event].1));
+    /// Records, in one answer for each watch that their events concern. One may have ended meanwhile.
+    pub async fn tell(&self, deliveries: &[Delivery]) -> Step {
+        let mut concerned: BTreeMap<Serial, Vec<&Event>> = BTreeMap::new();
+        for Delivery { changes, matches } in deliveries {
+            for (serial, event) in matches {
+                let watch = self.watches.get(serial);
+                if watch.is_some_and(|watch| watch.from <= changes.at.version.0 as i64) {
+                    concerned
+                        .entry(*serial)
+                        .or_default()
+                        .push(&changes.events[*event].1);
+                }
+            }
+        }
+        let header = deliveries
+            .last()
+            .and_then(|last| self.server.header(last.changes.at));
+        for (serial, events) in concerned {
+            let watch = &self.watches[&serial];
+            let parts = watch.parts(events.into_iter());
             let mut parts = parts.into_iter().peekable();
             while let Some(events) = parts.next() {
                 let answer = WatchResponse {

@@ -43,7 +43,7 @@ impl Watching {
         }
     }
 
-    /// The events of one revision as it gets them: in no answer, in one, or in several where that is allowed.
+    /// The events of whole revisions as it gets them: in no answer, in one, or in several where that is allowed.
     pub fn parts<'a>(&self, events: impl Iterator<Item = &'a Event>) -> Vec<Vec<Event>> {
         let (mut parts, mut left) = (Vec::new(), 0);
         for event in events.filter_map(|event| self.wanted(event)) {
