@@ -19,11 +19,12 @@ use understudy_etcd::messages::answer::Kind as Answered;
 use understudy_etcd::messages::command::Kind;
 use understudy_etcd::messages::etcdserverpb::{RangeRequest, RangeResponse};
 use understudy_etcd::{AUTH, COMPACTED, Keys, has_users, refusal, select, to_shard_key};
-use understudy_ports::access::Who;
+use understudy_ports::access::{On, Who};
 use understudy_ports::wire;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::request_log_server::RequestLog;
 use understudy_proto::{LogPosition, v1};
+use understudy_protocol::tables::access::Right;
 
 impl EtcdServer {
     pub(super) async fn read_range(
@@ -60,17 +61,25 @@ impl EtcdServer {
         if plainly.is_some() {
             return Ok(plainly);
         }
+        // Else the audit log would have a refusal for each range of a reader.
+        let all = On::Keys {
+            namespace: NAMESPACE,
+            prefix: b"",
+        };
+        if !asker
+            .who
+            .rights()
+            .is_ok_and(|rights| rights.covers(Right::Write, all))
+        {
+            return Ok(None);
+        }
         match self.ask(asker, Kind::Range(asked.clone())).await {
             Ok((Answered::Range(mut answer), at)) => {
                 answer.header = self.header(at);
                 Ok(Some(answer))
             }
             Ok(_) => Err(Status::internal("an answer of another kind")),
-            Err(Unanswered::Failed(failure))
-                if matches!(failure.reason, Reason::TooLarge | Reason::PermissionDenied) =>
-            {
-                Ok(None)
-            }
+            Err(Unanswered::Failed(failure)) if failure.reason == Reason::TooLarge => Ok(None),
             Err(unanswered) => Err(unanswered.into()),
         }
     }
