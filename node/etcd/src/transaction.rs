@@ -14,25 +14,26 @@ use bytes::Bytes;
 use std::cmp::Ordering;
 use std::collections::VecDeque;
 
-/// Of comparisons, or of operations in a branch, as etcd has it by default.
+/// Of comparisons, or of operations in a branch, as etcd has it by default. A transaction inside another has what that one left.
 const OPS_MAX: usize = 128;
 /// Of transactions in one another, so that nobody's message takes all of the stack.
 const DEPTH_MAX: usize = 32;
 
 /// What is refused whatever the state is.
 pub fn check(asked: &TxnRequest) -> Result<(), Stop> {
-    check_form(asked, 0)?;
+    check_form(asked, 0, OPS_MAX)?;
     overlap::check(&asked.success)?;
     overlap::check(&asked.failure)
 }
 
-fn check_form(asked: &TxnRequest, depth: usize) -> Result<(), Stop> {
+fn check_form(asked: &TxnRequest, depth: usize, ops_max: usize) -> Result<(), Stop> {
     let lengths = [
         asked.compare.len(),
         asked.success.len(),
         asked.failure.len(),
     ];
-    if lengths.iter().any(|length| *length > OPS_MAX) || depth > DEPTH_MAX {
+    let ops = lengths.into_iter().max().unwrap_or(0);
+    if ops > ops_max || depth > DEPTH_MAX {
         return Err(refusal::TOO_MANY_OPS.into());
     }
     if asked.compare.iter().any(|compare| compare.key.is_empty()) {
@@ -47,7 +48,7 @@ fn check_form(asked: &TxnRequest, depth: usize) -> Result<(), Stop> {
                 return Err(refusal::EMPTY_KEY.into());
             }
             Some(Request::RequestPut(put)) => check_put(put)?,
-            Some(Request::RequestTxn(txn)) => check_form(txn, depth + 1)?,
+            Some(Request::RequestTxn(txn)) => check_form(txn, depth + 1, ops_max - ops)?,
             Some(_) => {}
             None => return Err(refusal::KEY_NOT_FOUND.into()),
         }

@@ -154,3 +154,21 @@ async fn calls_over_http_are_answered_as_by_etcd() {
 async fn users_and_roles_are_kept_and_obeyed_as_by_etcd() {
     is_answered_as_by_etcd("users.txt", over_http).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_inside_another_has_the_operations_that_this_one_left() {
+    let folder = tempfile::tempdir().unwrap();
+    run(folder.path(), async |addresses, _| {
+        enable(&addresses[..]).await;
+        let mut caller = Caller::new(&addresses[1..]);
+        let nested = |ops| format!("txn ? (txn ? {})", "get a;".repeat(ops));
+        assert!(caller.call(&nested(127)).await.contains("succeeded"));
+        assert!(
+            caller
+                .call(&nested(128))
+                .await
+                .ends_with("too many operations in txn request")
+        );
+    })
+    .await;
+}
