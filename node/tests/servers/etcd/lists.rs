@@ -9,6 +9,7 @@ use tonic::transport::Channel;
 use understudy_etcd::messages::etcdserverpb as pb;
 use understudy_etcd::messages::etcdserverpb::kv_client::KvClient;
 use understudy_etcd::messages::etcdserverpb::request_op::Request;
+use understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX;
 
 /// More than one request may look at, so that no part is read at one moment.
 const KEYS: usize = 12_000;
@@ -151,6 +152,35 @@ async fn a_serializable_read_finds_what_was_written_at_the_same_node() {
                 .await;
             assert!(told.contains(&format!("<{round}>")), "{told}");
         }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_range_may_be_larger_than_any_message_between_nodes() {
+    let folder = tempfile::tempdir().unwrap();
+    run(folder.path(), async |addresses, _| {
+        enable(&addresses[..]).await;
+        let mut client = KvClient::new(Caller::new(&addresses[1..]).next())
+            .max_decoding_message_size(usize::MAX);
+        let keys = INTERNAL_MESSAGE_BYTES_MAX / 1_000_000 + 1;
+        for key in 0..keys {
+            let (key, value) = (format!("a{key}").into(), vec![0; 1_000_000].into());
+            client
+                .put(pb::PutRequest {
+                    key,
+                    value,
+                    ..pb::PutRequest::default()
+                })
+                .await
+                .unwrap();
+        }
+        let all = pb::RangeRequest {
+            key: "a".into(),
+            range_end: "b".into(),
+            ..pb::RangeRequest::default()
+        };
+        assert_eq!(client.range(all).await.unwrap().get_ref().kvs.len(), keys);
     })
     .await;
 }

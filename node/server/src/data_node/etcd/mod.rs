@@ -42,11 +42,13 @@ use std::sync::Arc;
 use tonic::service::RoutesBuilder;
 use understudy_etcd::messages::{etcdserverpb as pb, v3electionpb, v3lockpb};
 use understudy_proto::LogPosition;
-use understudy_proto::limits::{INTERNAL_MESSAGE_BYTES_MAX, PUBLIC_MESSAGE_BYTES_MAX};
+use understudy_proto::limits::PUBLIC_MESSAGE_BYTES_MAX;
 use watch::hub::Hub;
 
 /// The namespace that etcd's clients use.
 pub const NAMESPACE: &str = "etcd";
+/// A range comes in one message: 64 MiB of keys and values, and what is told beside each.
+const ANSWER_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// All of etcd's services. Clones are the same.
 #[derive(Clone, Debug)]
@@ -83,7 +85,7 @@ impl EtcdServer {
                 routes.add_service(
                     <$service>::new(self.clone())
                         .max_decoding_message_size(PUBLIC_MESSAGE_BYTES_MAX)
-                        .max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX),
+                        .max_encoding_message_size(ANSWER_BYTES_MAX),
                 );
             )+};
         }
