@@ -75,6 +75,8 @@ async fn make(client: &Client, copies: u32) -> Result<(), Error> {
         mode: Mode::InSync.into(),
         shards: 1,
         copies,
+        // The default is more than one copy can be.
+        min_in_sync: u32::from(copies == 1),
         log_bytes: LOG_BYTES,
         log_age_ms: limits::LOG_AGE_MS_MAX,
         ..NamespacePolicy::default()
