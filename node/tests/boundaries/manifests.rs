@@ -126,6 +126,7 @@ const RULES: &[Rule] = &[
             "understudy-protocol",
             "understudy-forecast",
             "understudy-client",
+            "understudy-etcd",
             "understudy-ports",
             "understudy-store",
             "understudy-managers",

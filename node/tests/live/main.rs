@@ -14,6 +14,7 @@ mod copies;
 mod damage;
 mod disk;
 mod distribution;
+mod etcd_copy;
 mod failover;
 mod large_files;
 mod load;

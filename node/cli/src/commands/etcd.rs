@@ -1,6 +1,7 @@
 //! `understudy etcd`: the namespace that etcd's clients use, and where they find it.
 
 use super::client::{ClientFlags, Context};
+use super::etcd_copy;
 use super::exit::{CommandError, CommandResult, Exit};
 use super::output::Rows;
 use clap::Subcommand;
@@ -32,10 +33,15 @@ enum Verb {
         #[command(flatten)]
         client: ClientFlags,
     },
+    /// Copy the keys of an etcd with their leases, and go on copying its changes until Ctrl-C
+    Copy(etcd_copy::Args),
 }
 
 pub async fn run(args: Args) -> CommandResult {
-    let Verb::Enable { copies, client } = args.verb;
+    let (copies, client) = match args.verb {
+        Verb::Enable { copies, client } => (copies, client),
+        Verb::Copy(args) => return etcd_copy::run(args).await,
+    };
     let context = client.connect().await?;
     let made = match copies {
         // Whoever names a number is told if there is another.

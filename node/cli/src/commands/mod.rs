@@ -24,6 +24,7 @@ mod delete;
 mod demo;
 mod dev;
 mod etcd;
+mod etcd_copy;
 mod exit;
 mod export;
 mod first_process;

@@ -1,0 +1,131 @@
+//! The etcd that is copied: what the command line says of it, and how far it is.
+
+use super::pages::Span;
+use super::servers::{Credentials, Login, Servers, endpoint};
+use super::source_tls::Connector;
+use crate::commands::exit::{CommandError, Exit};
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tonic::transport::Endpoint;
+
+/// Of a file with a password, a key or certificates.
+const FILE_BYTES_MAX: u64 = 1024 * 1024;
+
+#[derive(Debug, clap::Args)]
+pub struct SourceFlags {
+    /// Some members of the etcd, HOST:PORT or URLs
+    #[arg(long, value_name = "LIST", value_delimiter = ',', required = true)]
+    from: Vec<String>,
+    /// Speak TLS 1.3 with them, and trust this CA
+    #[arg(long, value_name = "FILE")]
+    from_ca: Option<PathBuf>,
+    /// Show them this certificate
+    #[arg(long, value_name = "FILE", requires_all = ["from_ca", "from_key"])]
+    from_cert: Option<PathBuf>,
+    /// The key of that certificate
+    #[arg(long, value_name = "FILE", requires = "from_cert")]
+    from_key: Option<PathBuf>,
+    /// Log in there as this user
+    #[arg(long, value_name = "NAME", requires = "from_password_file")]
+    from_user: Option<String>,
+    /// A file whose first line is that user's password
+    #[arg(long, value_name = "FILE", requires = "from_user")]
+    from_password_file: Option<PathBuf>,
+}
+
+pub struct Source {
+    pub servers: Servers,
+    pub cluster_id: u64,
+}
+
+impl SourceFlags {
+    /// Nobody is asked yet.
+    pub fn servers(&self) -> Result<Servers, CommandError> {
+        let members = self.from.iter().map(|member| self.member(member));
+        let members: Vec<_> = members.collect::<Result<_, _>>()?;
+        let own = self.from_cert.as_deref().zip(self.from_key.as_deref());
+        let ca = self.from_ca.as_deref();
+        let tls = ca.map(|ca| Connector::load(ca, own)).transpose()?;
+        let channel = |(address, endpoint): (String, Endpoint)| match &tls {
+            Some(tls) => (address, endpoint.connect_with_connector_lazy(tls.clone())),
+            None => (address, endpoint.connect_lazy()),
+        };
+        let channels = members.into_iter().map(channel).collect();
+        Servers::new("the source", channels, self.login()?)
+    }
+
+    fn member(&self, text: &str) -> Result<(String, Endpoint), CommandError> {
+        // What stands before an `@` may be a password.
+        let shown = text.rsplit('@').next().unwrap_or_default();
+        let wrong = |todo: &str| CommandError::usage(format!("--from names {shown:?}"), todo);
+        let form = "write HOST:PORT, http://HOST:PORT or https://HOST:PORT, without a user";
+        let address = match (text.split_once("://"), self.from_ca.is_some()) {
+            (None, _) => text,
+            (Some(("http", address)), false) | (Some(("https", address)), true) => address,
+            (Some(("http", _)), true) => return Err(wrong("write https, or leave --from-ca out")),
+            (Some(("https", _)), false) => return Err(wrong("name its CA with --from-ca")),
+            (Some(_), _) => return Err(wrong(form)),
+        };
+        let endpoint = endpoint(address).ok_or_else(|| wrong(form))?;
+        Ok((address.to_string(), endpoint))
+    }
+
+    fn login(&self) -> Result<Login, CommandError> {
+        let (Some(name), Some(file)) = (&self.from_user, &self.from_password_file) else {
+            return Ok(Login::Nobody);
+        };
+        let text = String::from_utf8(read("--from-password-file", file)?).unwrap_or_default();
+        match text.lines().next() {
+            Some(password) if !password.is_empty() => Ok(Login::Password(Credentials {
+                name: name.clone(),
+                password: password.to_string(),
+            })),
+            _ => Err(CommandError::usage(
+                format!("--from-password-file {} has no password", file.display()),
+                "write it into the first line, as UTF-8",
+            )),
+        }
+    }
+}
+
+impl Source {
+    pub async fn reach(
+        servers: Servers,
+        span: &Span,
+        limit: Duration,
+    ) -> Result<Source, CommandError> {
+        let cluster_id = servers.reach(span, limit).await?.cluster_id;
+        Ok(Source {
+            servers,
+            cluster_id,
+        })
+    }
+
+    /// No change that was acknowledged before this call has a higher revision.
+    pub async fn newest(&self, span: &Span) -> Result<i64, CommandError> {
+        let header = self.servers.newest(span).await?;
+        if header.cluster_id != self.cluster_id {
+            let (first, now) = (self.cluster_id, header.cluster_id);
+            return Err(CommandError::new(
+                Exit::Failed,
+                "the source is another etcd than before",
+                format!("its cluster id was {first:x}, and is {now:x}"),
+                "name members of one cluster with --from",
+            ));
+        }
+        Ok(header.revision)
+    }
+}
+
+/// The file that a flag names.
+pub fn read(flag: &str, path: &Path) -> Result<Vec<u8>, CommandError> {
+    let wrong = |why: String| CommandError::usage(format!("{flag} {}: {why}", path.display()), "");
+    let mut bytes = Vec::new();
+    let file = std::fs::File::open(path);
+    let read = file.and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
+    match read.map_err(|error| wrong(error.to_string()))? as u64 > FILE_BYTES_MAX {
+        true => Err(wrong(format!("it has more than {FILE_BYTES_MAX} bytes"))),
+        false => Ok(bytes),
+    }
+}

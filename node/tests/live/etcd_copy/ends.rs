@@ -1,0 +1,199 @@
+//! What the tests of a copy work with: a store at each end, a line between that can be cut, and the command as a process.
+
+use crate::{asked, real};
+use bytes::Bytes;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::process::Stdio;
+use std::time::Duration;
+use tempfile::TempDir;
+use tokio::io::{AsyncBufReadExt, BufReader, Lines, copy_bidirectional};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::process::{Child, ChildStdout};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tonic::transport::{Channel, Endpoint};
+use understudy_etcd::messages::etcdserverpb::kv_client::KvClient;
+use understudy_etcd::messages::etcdserverpb::lease_client::LeaseClient;
+use understudy_etcd::messages::etcdserverpb::request_op::Request;
+use understudy_etcd::messages::etcdserverpb::*;
+use understudy_tools::local_cluster::LocalCluster;
+
+pub const PATIENCE: Duration = Duration::from_secs(60);
+
+/// A cluster that serves etcd's clients. It is the source too, so that the tests run where there is no etcd.
+pub struct Store {
+    cluster: LocalCluster,
+    pub address: String,
+    pub kv: KvClient<Channel>,
+    pub leases: LeaseClient<Channel>,
+    _folder: TempDir,
+}
+
+impl Store {
+    pub async fn start() -> Store {
+        let (cluster, folder) = real::cluster(1, 1, &[]).await;
+        let enable = ["etcd", "enable", "--copies", "1"];
+        let enabled = asked::ask(&cluster.endpoints().join(","), &enable, b"");
+        assert_eq!(enabled.status, 0, "{}", enabled.stderr);
+        let node = cluster.member("node-1").unwrap().endpoint();
+        let channel = Endpoint::from_shared(node.clone()).unwrap().connect_lazy();
+        Store {
+            cluster,
+            address: node.replace("http://", ""),
+            kv: KvClient::new(channel.clone()).max_decoding_message_size(64 << 20),
+            leases: LeaseClient::new(channel),
+            _folder: folder,
+        }
+    }
+
+    pub fn endpoints(&self) -> String {
+        self.cluster.endpoints().join(",")
+    }
+
+    /// All in one revision, which is told.
+    pub async fn put_all(&mut self, all: impl Iterator<Item = (Bytes, Bytes)>, lease: i64) -> i64 {
+        let put = |(key, value)| RequestOp {
+            request: Some(Request::RequestPut(PutRequest {
+                key,
+                value,
+                lease,
+                ..PutRequest::default()
+            })),
+        };
+        let asked = TxnRequest {
+            success: all.map(put).collect(),
+            ..TxnRequest::default()
+        };
+        let answer = self.kv.txn(asked).await.unwrap().into_inner();
+        answer.header.unwrap().revision
+    }
+
+    pub async fn put(&mut self, key: &str, value: &str, lease: i64) -> i64 {
+        let pair = (key.to_string().into(), value.to_string().into());
+        self.put_all([pair].into_iter(), lease).await
+    }
+
+    pub async fn delete(&mut self, key: &'static str, end: &'static str) -> i64 {
+        let asked = DeleteRangeRequest {
+            key: key.into(),
+            range_end: end.into(),
+            prev_kv: false,
+        };
+        let answer = self.kv.delete_range(asked).await.unwrap().into_inner();
+        answer.header.unwrap().revision
+    }
+
+    pub async fn grant(&mut self, id: i64, ttl: i64) {
+        let asked = LeaseGrantRequest { id, ttl };
+        self.leases.lease_grant(asked).await.unwrap();
+    }
+
+    /// 0: there is no such lease.
+    pub async fn granted(&mut self, id: i64) -> i64 {
+        let asked = LeaseTimeToLiveRequest { id, keys: false };
+        let answer = self.leases.lease_time_to_live(asked).await.unwrap();
+        answer.into_inner().granted_ttl
+    }
+
+    pub async fn revoke(&mut self, id: i64) {
+        let asked = LeaseRevokeRequest { id };
+        self.leases.lease_revoke(asked).await.unwrap();
+    }
+
+    /// Values and leases by key, without the copy's own key.
+    pub async fn all(&mut self) -> BTreeMap<Bytes, (Bytes, i64)> {
+        let asked = RangeRequest {
+            key: "\0".into(),
+            range_end: "\0".into(),
+            ..RangeRequest::default()
+        };
+        let found = self.kv.range(asked).await.unwrap().into_inner().kvs;
+        let found = found.into_iter();
+        let found = found.filter(|it| !it.key.starts_with(b"understudy-etcd-copy/"));
+        found.map(|it| (it.key, (it.value, it.lease))).collect()
+    }
+}
+
+/// Passes connections on, while it is not cut.
+pub struct Line {
+    pub address: String,
+    is_cut: watch::Sender<bool>,
+}
+
+impl Line {
+    pub async fn to(far: &str) -> Line {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let (is_cut, heard) = watch::channel(false);
+        let far = far.to_string();
+        tokio::spawn(async move {
+            while let Ok((mut near, _)) = listener.accept().await {
+                let mut far = TcpStream::connect(&far).await.unwrap();
+                let mut heard = heard.clone();
+                tokio::spawn(async move {
+                    tokio::select! {
+                        biased;
+                        _ = heard.wait_for(|is_cut| *is_cut) => {}
+                        _ = copy_bidirectional(&mut near, &mut far) => {}
+                    }
+                });
+            }
+        });
+        Line { address, is_cut }
+    }
+
+    pub fn set_cut(&self, is_cut: bool) {
+        self.is_cut.send_replace(is_cut);
+    }
+}
+
+pub struct Copying {
+    process: Child,
+    lines: Lines<BufReader<ChildStdout>>,
+    /// All events so far.
+    pub told: Vec<Value>,
+}
+
+impl Copying {
+    pub fn start(from: &str, to: &Store) -> Copying {
+        let args = ["etcd", "copy", "--from", from, "-o", "json"];
+        let mut command = tokio::process::Command::from(asked::command(&to.endpoints(), &args));
+        let command = command.stdout(Stdio::piped()).kill_on_drop(true);
+        let mut process = command.spawn().unwrap();
+        Copying {
+            lines: BufReader::new(process.stdout.take().unwrap()).lines(),
+            process,
+            told: Vec::new(),
+        }
+    }
+
+    /// The next such event that names at least this revision, or none.
+    pub async fn until(&mut self, event: &str, revision: i64) -> Value {
+        loop {
+            let line = timeout(PATIENCE, self.lines.next_line()).await;
+            let line = line.ok().and_then(Result::unwrap);
+            let line = line.unwrap_or_else(|| panic!("no {event} after {:?}", self.told));
+            let told: Value = serde_json::from_str(&line).unwrap();
+            self.told.push(told.clone());
+            if told["event"] == event && told["revision"].as_i64().unwrap_or(0) >= revision {
+                return told;
+            }
+        }
+    }
+
+    /// Ctrl-C.
+    pub fn interrupt(&self) {
+        let pid = rustix::process::Pid::from_raw(self.process.id().unwrap() as i32);
+        rustix::process::kill_process(pid.unwrap(), rustix::process::Signal::INT).unwrap();
+    }
+
+    pub async fn kill(mut self) {
+        self.process.kill().await.unwrap();
+    }
+
+    pub async fn status(mut self) -> Option<i32> {
+        let ended = timeout(PATIENCE, self.process.wait()).await;
+        ended.expect("it ends").unwrap().code()
+    }
+}

@@ -1,0 +1,97 @@
+//! A copy from a real etcd that asks for a certificate and a password, if the machine has the programs.
+
+use super::ends::{PATIENCE, Store};
+use crate::asked;
+use std::net::TcpListener;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+use tokio::process::{Child, Command};
+
+fn certify(folder: &Path, args: &str) {
+    let args: Vec<&str> = ["cert"].into_iter().chain(args.split(' ')).collect();
+    let ended = asked::run(asked::command("", &args).current_dir(folder), b"");
+    assert_eq!(ended.status, 0, "{args:?}: {}", ended.stderr);
+}
+
+/// With its address. `None`: there is no such program.
+fn start_etcd(folder: &Path) -> Option<(Child, String)> {
+    let ports = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let [clients, peers] = ports.map(|port| port.local_addr().unwrap());
+    let args = format!(
+        "--listen-client-urls=https://{clients} --advertise-client-urls=https://{clients} --listen-peer-urls=http://{peers} \
+         --initial-advertise-peer-urls=http://{peers} --initial-cluster=default=http://{peers} --cert-file=certs/etcd.crt \
+         --key-file=certs/etcd.key --trusted-ca-file=certs/ca.crt --client-cert-auth --bcrypt-cost=4"
+    );
+    let mut command = Command::new("etcd");
+    command.args(args.split(' ')).current_dir(folder);
+    let etcd = command.stderr(Stdio::null()).kill_on_drop(true).spawn();
+    Some((etcd.ok()?, format!("https://{clients}")))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; `make live` runs it"]
+async fn an_etcd_is_copied_over_tls_and_with_a_password() {
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    certify(folder, "create-ca");
+    certify(folder, "create-ca --dir others");
+    certify(folder, "create-server etcd 127.0.0.1");
+    certify(folder, "create-client mover");
+    let has_etcdctl = Command::new("etcdctl").arg("version").output().await;
+    let Some((_etcd, url)) = has_etcdctl.ok().and_then(|_| start_etcd(folder)) else {
+        println!("there are no programs `etcd` and `etcdctl` here, so nothing is copied");
+        return;
+    };
+    let etcdctl = async |args: &str| {
+        let tls = "--cacert=certs/ca.crt --cert=certs/mover.crt --key=certs/mover.key";
+        let args = format!("--endpoints={url} {tls} {args}");
+        let mut command = Command::new("etcdctl");
+        let ended = command.args(args.split(' ')).current_dir(folder).output();
+        ended.await.unwrap().status.success()
+    };
+    let began = Instant::now();
+    while !etcdctl("put app/a 1").await {
+        assert!(began.elapsed() < PATIENCE, "etcd does not start");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    for args in [
+        "put other 2",
+        "user add root:first",
+        "user grant-role root root",
+        "user add app:second",
+        "role add app",
+        "role grant-permission app --prefix read app/",
+        "user grant-role app app",
+        "auth enable",
+    ] {
+        assert!(etcdctl(args).await, "etcdctl {args}");
+    }
+    std::fs::write(folder.join("first"), "first\n").unwrap();
+    std::fs::write(folder.join("second"), "second").unwrap();
+
+    let mut here = Store::start().await;
+    let to = here.endpoints();
+    let copy = |flags: &str, status: i32, says: &str| {
+        let args = format!("etcd copy --once --from {url} {flags}");
+        let args: Vec<&str> = args.split(' ').collect();
+        let ended = asked::run(asked::command(&to, &args).current_dir(folder), b"");
+        let said = ended.stdout + &ended.stderr;
+        let is_expected = ended.status == status && said.contains(says);
+        assert!(is_expected, "{flags}: {said}");
+    };
+    let own = "--from-cert certs/mover.crt --from-key certs/mover.key";
+    let other_ca = format!("--deadline-ms 3000 --from-ca others/ca.crt {own}");
+    copy(&other_ca, 5, "invalid peer certificate");
+    let other_key = "--from-ca certs/ca.crt --from-cert certs/mover.crt --from-key certs/etcd.key";
+    copy(other_key, 2, "does not fit");
+    let login = |user: &str, file: &str| {
+        format!("--from-ca certs/ca.crt {own} --from-user {user} --from-password-file {file}")
+    };
+    copy(&login("root", "second"), 1, "authentication failed");
+    copy(&login("app", "second"), 1, "permission denied");
+    copy(&(login("app", "second") + " --prefix app/"), 0, "done");
+    assert!(here.all().await.keys().eq(["app/a"].iter()));
+    copy(&(login("root", "first") + " --replace"), 0, "done");
+    assert!(here.all().await.keys().eq(["app/a", "other"].iter()));
+}
