@@ -10,6 +10,7 @@ pub mod elle;
 mod exactly_once;
 mod graph;
 pub mod history;
+mod leased_locks;
 pub mod linearizable;
 pub mod model;
 pub mod models;
@@ -21,16 +22,19 @@ pub mod say;
 mod sessions;
 mod set_full;
 mod unique_ids;
+mod watches;
 
 pub use bank::bank;
 pub use convergence::convergence;
 pub use counter_bounds::counter_bounds;
 pub use elle::list_append;
 pub use exactly_once::exactly_once;
+pub use leased_locks::leased_locks;
 pub use rollout::rollout;
 pub use sessions::sessions;
 pub use set_full::set_full;
 pub use unique_ids::unique_ids;
+pub use watches::watches;
 
 /// What a check came to.
 #[derive(Clone, Debug)]

@@ -3,12 +3,10 @@
 //!
 //!     cargo run --profile ci -p understudy-jepsen --example etcd -- --nemesis kill,partition --time 60s --seed 1
 //!
-//! `system` says what the harness has to know of a cluster of etcd, `client` what an operation is in etcd; everything else is
-//! the harness's.
+//! `system` says what the harness has to know of a cluster of etcd. The clients are those with which Understudy is tested, too
+//! (`live::etcd`), and everything else is the harness's.
 
-mod client;
 mod system;
-mod wire;
 
 use anyhow::{Context, ensure};
 use clap::Parser;
@@ -16,12 +14,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::sync::{Arc, OnceLock};
 use system::Etcd;
+use understudy_jepsen::live::etcd::INTERFACES;
 use understudy_jepsen::live::harness::{self, Options, Subject};
 use understudy_jepsen::live::system::{Durability, Guarantees, ReadGuarantee};
-use understudy_jepsen::live::workload::Interface;
-
-/// Of the workloads that the client understands.
-const SHAPES: &[Interface] = &[Interface::Register, Interface::Set, Interface::Append];
 
 /// Break a cluster of etcd, and judge what its clients saw
 ///
@@ -70,10 +65,10 @@ impl Arguments {
                 ("--reads linearizable", guarantees(ReadGuarantee::Latest)),
                 ("--reads serializable", guarantees(ReadGuarantee::Stale)),
             ];
-            harness::list(SHAPES, &settings);
+            harness::list(INTERFACES, &settings);
             return Ok(0);
         }
-        let chosen = self.run.choose(SHAPES)?;
+        let chosen = self.run.choose(INTERFACES)?;
         let version = version_of(&self.binary)?;
         let serializable = self.reads == Level::Serializable;
         let reads = if serializable {
@@ -93,7 +88,7 @@ impl Arguments {
                 members: usize::from(members),
                 interface: chosen.interface(),
                 serializable,
-                channels: OnceLock::new(),
+                reached: OnceLock::new(),
             }),
         };
         chosen.test(subject)

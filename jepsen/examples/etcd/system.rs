@@ -1,18 +1,17 @@
 //! A cluster of etcd as a system under test: how its members are started, whether they are one, who leads.
-//!
-//! Each client speaks to one member for the whole run and follows nobody to another one: so an old leader has clients, too.
 
-use crate::client::EtcdClient;
-use crate::wire::{
-    HASH, HashAt, Hashed, MOVE_LEADER, MemberStatus, MoveLeader, Nothing, STATUS, ask,
-};
 use anyhow::{Context, bail};
 use futures::future::{BoxFuture, join_all};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
+use understudy_etcd::messages::etcdserverpb::maintenance_client::MaintenanceClient;
+use understudy_etcd::messages::etcdserverpb::{
+    HashKvRequest, MoveLeaderRequest, StatusRequest, StatusResponse,
+};
+use understudy_jepsen::live::etcd::Members;
 use understudy_jepsen::live::process::Start;
 use understudy_jepsen::live::system::{
     Change, ChangeError, Client, Durability, Guarantees, Host, Member, ReadGuarantee, Role, System,
@@ -26,7 +25,6 @@ const ASK_EVERY: Duration = Duration::from_millis(100);
 const ELECTION_LIMIT: Duration = Duration::from_secs(5);
 /// Of the harness's own questions.
 const QUESTION_LIMIT: Duration = Duration::from_secs(2);
-const CONNECT_LIMIT: Duration = Duration::from_secs(1);
 
 pub struct Etcd {
     pub binary: PathBuf,
@@ -34,25 +32,26 @@ pub struct Etcd {
     pub interface: Interface,
     /// Reads are answered by one member, without asking the others.
     pub serializable: bool,
-    /// Once the harness has told where members run: to each of them.
-    pub channels: OnceLock<Vec<Channel>>,
+    /// Once the harness has told where members run.
+    pub reached: OnceLock<Members>,
 }
 
 impl Etcd {
+    fn reached(&self) -> anyhow::Result<&Members> {
+        self.reached.get().context("the cluster was not prepared")
+    }
+
     fn channels(&self) -> anyhow::Result<&[Channel]> {
-        let channels = self
-            .channels
-            .get()
-            .context("the cluster was not prepared")?;
-        Ok(channels)
+        Ok(self.reached()?.channels())
     }
 
     /// What each member says of itself.
-    async fn statuses(&self) -> anyhow::Result<Vec<Result<MemberStatus, String>>> {
+    async fn statuses(&self) -> anyhow::Result<Vec<Result<StatusResponse, String>>> {
         let asked = self.channels()?.iter().map(|channel| async {
-            let asked = timeout(QUESTION_LIMIT, ask(channel, STATUS, Nothing {})).await;
+            let mut member = MaintenanceClient::new(channel.clone());
+            let asked = timeout(QUESTION_LIMIT, member.status(StatusRequest {})).await;
             match asked {
-                Ok(Ok(status)) => Ok(status),
+                Ok(Ok(status)) => Ok(status.into_inner()),
                 Ok(Err(status)) => Err(status.message().to_string()),
                 Err(_) => Err("no answer".to_string()),
             }
@@ -63,7 +62,7 @@ impl Etcd {
     /// Who leads, in which term, when all follow it and none lags behind.
     async fn is_healthy(&self) -> Result<String, String> {
         let statuses = self.statuses().await.map_err(|error| error.to_string())?;
-        let mut first: Option<MemberStatus> = None;
+        let mut first: Option<StatusResponse> = None;
         for (number, status) in (1..).zip(statuses) {
             let status = status.map_err(|why| format!("etcd-{number}: {why}"))?;
             if let Some(error) = status.errors.first() {
@@ -74,33 +73,38 @@ impl Etcd {
             }
             match &first {
                 None => first = Some(status),
-                Some(first) if (status.leader, status.term) != (first.leader, first.term) => {
+                Some(first)
+                    if (status.leader, status.raft_term) != (first.leader, first.raft_term) =>
+                {
                     return Err(format!("etcd-{number} follows another leader than etcd-1"));
                 }
-                Some(first) if status.applied != first.applied => {
+                Some(first) if status.raft_applied_index != first.raft_applied_index => {
                     return Err(format!(
                         "etcd-{number} applied {}, etcd-1 {}",
-                        status.applied, first.applied
+                        status.raft_applied_index, first.raft_applied_index
                     ));
                 }
                 Some(_) => {}
             }
         }
         let first = first.ok_or("there are no members")?;
-        Ok(format!("leader {:x} in term {}", first.leader, first.term))
+        Ok(format!(
+            "leader {:x} in term {}",
+            first.leader, first.raft_term
+        ))
     }
 
     /// The one that says so of itself in the highest term: an old leader that was cut off does not know yet.
     async fn leader(&self) -> anyhow::Result<(usize, Vec<Option<u64>>)> {
         let statuses = self.statuses().await?;
-        let id = |status: &MemberStatus| status.header.as_ref().map(|header| header.member);
+        let id = |status: &StatusResponse| status.header.as_ref().map(|header| header.member_id);
         let ids = statuses
             .iter()
             .map(|status| id(status.as_ref().ok()?))
             .collect();
-        let leads = |(number, status): (usize, Result<MemberStatus, String>)| {
+        let leads = |(number, status): (usize, Result<StatusResponse, String>)| {
             let status = status.ok()?;
-            (id(&status) == Some(status.leader)).then_some((status.term, number))
+            (id(&status) == Some(status.leader)).then_some((status.raft_term, number))
         };
         let leader = statuses.into_iter().enumerate().filter_map(leads).max();
         let (_, leader) = leader.context("nobody says that it leads")?;
@@ -122,7 +126,8 @@ impl Etcd {
         }
         let (member, to) = others[pick as usize % others.len()];
         let channel = &self.channels().map_err(no)?[leader];
-        let asked = ask::<_, Nothing>(channel, MOVE_LEADER, MoveLeader { to });
+        let mut leader = MaintenanceClient::new(channel.clone());
+        let asked = leader.move_leader(MoveLeaderRequest { target_id: to });
         match timeout(QUESTION_LIMIT, asked).await {
             Ok(Ok(_)) => Ok(format!("etcd-{} leads", member + 1)),
             Ok(Err(status)) => Err(ChangeError::Unknown(status.message().to_string())),
@@ -133,13 +138,14 @@ impl Etcd {
     /// The hashes of all that the members have, as of the same revision.
     async fn copies_agree(&self) -> anyhow::Result<Vec<String>> {
         let revisions = self.statuses().await?.into_iter();
-        let revision = |status: Result<MemberStatus, String>| Some(status.ok()?.header?.revision);
+        let revision = |status: Result<StatusResponse, String>| Some(status.ok()?.header?.revision);
         let revision = revisions.filter_map(revision).min();
         let revision = revision.context("no member says how far it is")?;
         let mut hashes = Vec::new();
         for channel in self.channels()? {
-            let asked = ask::<_, Hashed>(channel, HASH, HashAt { revision });
-            hashes.push(timeout(QUESTION_LIMIT, asked).await??.hash);
+            let mut member = MaintenanceClient::new(channel.clone());
+            let asked = member.hash_kv(HashKvRequest { revision });
+            hashes.push(timeout(QUESTION_LIMIT, asked).await??.get_ref().hash);
         }
         match hashes.windows(2).all(|two| two[0] == two[1]) {
             true => Ok(Vec::new()),
@@ -150,12 +156,7 @@ impl Etcd {
     }
 
     fn client_of(&self, number: usize, serializable: bool) -> anyhow::Result<Box<dyn Client>> {
-        let at = self.channels()?;
-        Ok(Box::new(EtcdClient {
-            channel: at[number % at.len()].clone(),
-            interface: self.interface,
-            serializable,
-        }))
+        Ok(self.reached()?.client(number, self.interface, serializable))
     }
 }
 
@@ -170,11 +171,6 @@ fn for_clients(host: &Host) -> String {
 
 fn for_members(host: &Host) -> String {
     format!("http://{}:{}", host.address, host.port + 1)
-}
-
-fn channel_to(host: &Host) -> anyhow::Result<Channel> {
-    let endpoint = Endpoint::from_shared(for_clients(host))?;
-    Ok(endpoint.connect_timeout(CONNECT_LIMIT).connect_lazy())
 }
 
 impl System for Etcd {
@@ -223,8 +219,7 @@ impl System for Etcd {
 
     fn prepare(self: Arc<Self>, hosts: Vec<Host>) -> BoxFuture<'static, anyhow::Result<()>> {
         Box::pin(async move {
-            let channels: anyhow::Result<Vec<Channel>> = hosts.iter().map(channel_to).collect();
-            if self.channels.set(channels?).is_err() {
+            if self.reached.set(Members::at(&hosts)?).is_err() {
                 bail!("prepared twice");
             }
             let until = Instant::now() + START_LIMIT;

@@ -1,5 +1,6 @@
 //! The verb `test`: runs of Understudy, as the command line asks for them.
 
+use super::etcd;
 use super::harness::{self, Options, Subject};
 use super::system::{Durability, Guarantees, ReadGuarantee};
 use super::understudy::{self, Mode, Understudy};
@@ -52,6 +53,9 @@ pub struct Test {
     /// Clients may do only what was granted to them
     #[arg(long, requires = "tls")]
     grants: bool,
+    /// Clients speak etcd v3, each with one node. `--reads any` are etcd's serializable reads
+    #[arg(long, conflicts_with_all = ["tls", "upgrade_from", "namespace_policy"])]
+    etcd: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
@@ -93,7 +97,10 @@ impl Test {
             list();
             return Ok(0);
         }
-        let chosen = self.run.choose(Interface::ALL)?;
+        let chosen = self.run.choose(match self.etcd {
+            true => etcd::INTERFACES,
+            false => Interface::ALL,
+        })?;
         let subject = self.subject(chosen.interface())?;
         chosen.test(subject)
     }
@@ -104,6 +111,12 @@ impl Test {
         }
         if interface == Interface::Rollout && self.namespace_policy != Mode::InSync {
             bail!("a distribution is an in_sync namespace; leave --namespace-policy out");
+        }
+        if matches!(interface, Interface::Lock | Interface::Watch) && !self.etcd {
+            bail!("only clients that speak etcd v3 have this workload; add --etcd");
+        }
+        if self.etcd && !matches!(self.level(), Level::Primary | Level::Any) {
+            bail!("etcd's reads are of the level primary or any");
         }
         let upgrades = self
             .run
@@ -134,13 +147,18 @@ impl Test {
             mistaken += "with grants, ";
             mistakes += " --grants";
         }
+        let mut spoken = format!("--namespace-policy {policy}");
+        if self.etcd {
+            mistaken += "by etcd's protocol, ";
+            spoken = "--etcd".to_string();
+        }
         Ok(Subject {
             name: policy.to_string(),
             setting: format!(
                 "{mistaken}{policy}, reads of level {level}, {managers} managers, {nodes} nodes"
             ),
             command: format!(
-                "understudy-jepsen test --managers {managers} --nodes {nodes} --namespace-policy {policy} --reads {level} --binary {}{mistakes}",
+                "understudy-jepsen test --managers {managers} --nodes {nodes} {spoken} --reads {level} --binary {}{mistakes}",
                 binary.display()
             ),
             system: Arc::new(Understudy::new(understudy::ClusterPlan {
@@ -148,7 +166,7 @@ impl Test {
                 managers,
                 nodes,
                 mode: self.namespace_policy,
-                shards: match interface.in_one_shard() {
+                shards: match self.etcd || interface.in_one_shard() {
                     true => 1,
                     false => SHARDS,
                 },
@@ -158,6 +176,7 @@ impl Test {
                 older,
                 tls: self.tls,
                 grants: self.grants,
+                etcd: self.etcd,
             })),
         })
     }

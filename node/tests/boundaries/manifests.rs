@@ -167,6 +167,7 @@ const RULES: &[Rule] = &[
             "understudy-protocol",
             "understudy-forecast",
             "understudy-client",
+            "understudy-etcd",
         ],
         others: Some(&[
             "anyhow",
@@ -177,7 +178,7 @@ const RULES: &[Rule] = &[
             "serde_json",
             "smallvec",
         ]),
-        never: &["rocksdb", "openraft", "tonic"],
+        never: &["rocksdb", "openraft"],
         because: "the simulator compiles in seconds and runs in virtual time: no RocksDB, no node, and the runtime of what breaks real processes is optional, behind `live`",
     },
 ];

@@ -49,6 +49,10 @@ pub enum ModelName {
     Convergence,
     /// publish, consent and willing of new values by key, log, and what each subscriber has shown; that is the log, and nobody was passed over
     Rollout,
+    /// Locks by key, with times: acquire, answered [holder token ms], renew, release, read; one holder, and no lease ends early
+    LeasedLocks,
+    /// write and delete by key, answered with a revision; watch, answered [from to [[revision key value] ...]]; each change once, in order
+    Watches,
 }
 
 /// The words for both verdicts.
@@ -126,6 +130,8 @@ impl ModelName {
             ModelName::ExactlyOnce => crate::exactly_once(operations),
             ModelName::Convergence => crate::convergence(operations),
             ModelName::Rollout => crate::rollout(operations),
+            ModelName::LeasedLocks => crate::leased_locks(operations),
+            ModelName::Watches => crate::watches(operations),
             // What is left is judged by its cycles.
             _ => crate::list_append(operations, consistency),
         }

@@ -44,6 +44,7 @@ impl Cluster {
             older: None,
             tls: false,
             grants: false,
+            etcd: false,
         }))));
         let isolation = Isolation::default();
         let machines = Machines::new(&*system, folder, Some(device), isolation, 1)?;

@@ -63,7 +63,9 @@ impl Client for Worker {
                 Interface::Append => self.append(op).await,
                 Interface::Sessions => self.session(op).await,
                 Interface::Log => self.log(op).await,
-                Interface::Rollout => Err(unknown_function(op)),
+                Interface::Rollout | Interface::Lock | Interface::Watch => {
+                    Err(unknown_function(op))
+                }
             };
             done.unwrap_or_else(|done| done)
         })

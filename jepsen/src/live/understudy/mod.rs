@@ -13,6 +13,7 @@ mod logs;
 mod readiness;
 pub mod subscriber;
 
+use super::etcd;
 use super::process::Start;
 use super::system::{
     Change, ChangeError, Client, Durability, Guarantees, Host, Member, ReadGuarantee, Role, System,
@@ -79,6 +80,8 @@ pub struct ClusterPlan {
     pub tls: bool,
     /// Whether clients may do only what was granted to them; takes TLS.
     pub grants: bool,
+    /// Whether the workers speak etcd v3, each with one node.
+    pub etcd: bool,
 }
 
 pub struct Understudy {
@@ -89,6 +92,8 @@ pub struct Understudy {
     identities: OnceLock<anyhow::Result<Identities>>,
     /// For the harness's own questions.
     asks: OnceLock<understudy_client::Client>,
+    /// Once a worker that speaks etcd v3 needs them.
+    nodes: OnceLock<etcd::Members>,
     logs: Arc<logs::Logs>,
     shown: Arc<distribution::Shown>,
     /// Of the managers, in their places: whoever comes in the place of one that left has a new id.
@@ -119,8 +124,16 @@ impl Understudy {
             hosts: OnceLock::new(),
             identities: OnceLock::new(),
             asks: OnceLock::new(),
+            nodes: OnceLock::new(),
             logs: Arc::default(),
             shown: Arc::default(),
+        }
+    }
+
+    fn namespace(&self) -> &'static str {
+        match self.plan.etcd {
+            true => "etcd",
+            false => NAMESPACE,
         }
     }
 
@@ -187,7 +200,7 @@ impl Understudy {
         let until = Instant::now() + START_LIMIT;
         loop {
             let cluster = self.asks()?.cluster();
-            let made = cluster.create_namespace(NAMESPACE, policy.clone(), true);
+            let made = cluster.create_namespace(self.namespace(), policy.clone(), true);
             match made.await {
                 Ok(_) => return Ok(()),
                 Err(error) if Instant::now() >= until => return Err(error.into()),
@@ -244,7 +257,7 @@ impl Understudy {
                 Ok(Ok(_)) => {}
             }
         }
-        let shards = asks.cluster().shards(Some(NAMESPACE)).await;
+        let shards = asks.cluster().shards(Some(self.namespace())).await;
         let shards = shards.map_err(|error| error.to_string())?.shards;
         let mut epochs: Vec<String> = shards
             .iter()
@@ -255,6 +268,12 @@ impl Understudy {
     }
 
     async fn client_of(&self, number: usize, level: ReadLevel) -> anyhow::Result<Box<dyn Client>> {
+        if self.plan.etcd {
+            let hosts = self.hosts.get().context("the cluster was not prepared")?;
+            let nodes = etcd::Members::at(&hosts[self.plan.managers..self.servers()])?;
+            let nodes = self.nodes.get_or_init(|| nodes);
+            return Ok(nodes.client(number, self.plan.interface, level != ReadLevel::Primary));
+        }
         let settings = Settings {
             deadline: OPERATION_LIMIT,
             // Every other one hears of a new primary only from the old one or after it was silent: who goes on to ask
@@ -285,7 +304,7 @@ impl Understudy {
         let no = |error: anyhow::Error| ChangeError::Refused(format!("{error:#}"));
         let shard = (pick % u64::from(self.plan.shards)) as u32;
         let cluster = self.asks().map_err(no)?.cluster();
-        match cluster.transfer(NAMESPACE, shard, None).await {
+        match cluster.transfer(self.namespace(), shard, None).await {
             Ok(done) => Ok(format!(
                 "shard {shard} is with node {} in epoch {}",
                 done.primary, done.epoch
@@ -526,7 +545,7 @@ impl System for Understudy {
                 let leader = leader.context("the managers name no leader")?;
                 return Ok(vec![self.member_at(&leader.internal_address)?]);
             }
-            let shards = cluster.shards(Some(NAMESPACE)).await?.shards;
+            let shards = cluster.shards(Some(self.namespace())).await?.shards;
             let ids = self.node_ids().await?;
             let member_of = |id: u64| ids.iter().find(|(known, _)| *known == id);
             let members = shards.iter().filter_map(|shard| member_of(shard.primary));
@@ -573,7 +592,7 @@ impl System for Understudy {
         Box::pin(async move {
             let client = self.asks()?;
             let others = (COPIES as usize).min(self.plan.nodes) - 1;
-            Ok(inspect::copies_agree(client, NAMESPACE, self.plan.shards, others).await)
+            Ok(inspect::copies_agree(client, self.namespace(), self.plan.shards, others).await)
         })
     }
 }

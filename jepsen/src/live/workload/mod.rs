@@ -6,20 +6,24 @@
 mod append;
 mod bank;
 mod counter;
+mod lock;
 mod log;
 mod register;
 mod results;
 mod rollout;
 mod sessions;
 mod set;
+mod watch;
 
 pub use append::list_key;
 pub use bank::account_key;
+pub use lock::{LEASE_SECONDS, lock_key};
 pub use log::object_key;
 pub use register::register_key;
 pub use results::{CheckerReport, Expectation};
 pub use rollout::{SUBSCRIBERS, refuses, scope_of};
 pub use set::ELEMENT_PREFIX;
+pub use watch::WATCHED_PREFIX;
 
 use super::system::{Completion, Guarantees, Op};
 use crate::checker::history::{InputError, Operations};
@@ -44,6 +48,10 @@ pub enum Interface {
     Log,
     /// `publish`, `consent` and `willing` of new values by key, `log`, and what a subscriber has `shown`.
     Rollout,
+    /// `acquire`, `renew`, `release` and `read` of a lock with a lease.
+    Lock,
+    /// `write` and `delete` of a key, `watch` of some revisions; `begin` and `follow` of a watch that lasts.
+    Watch,
 }
 
 impl Interface {
@@ -56,6 +64,8 @@ impl Interface {
         Interface::Sessions,
         Interface::Log,
         Interface::Rollout,
+        Interface::Lock,
+        Interface::Watch,
     ];
 
     /// Whether everything of the workload is together in one place of the system, which a fault has to find.
@@ -125,6 +135,8 @@ pub fn all() -> Vec<Box<dyn Workload>> {
         Box::new(log::Log::follower()),
         Box::new(log::Log::reconcile()),
         Box::new(rollout::Rollout::default()),
+        Box::new(lock::Lock),
+        Box::new(watch::Watch::default()),
     ]
 }
 

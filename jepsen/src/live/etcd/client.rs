@@ -1,29 +1,33 @@
-//! A client of one etcd member: each operation of a workload becomes one transaction, and its answer an outcome.
+//! A client of one member: each operation of a workload of keys becomes one transaction, and its answer an outcome.
 //!
-//! What may have happened is `info`, what certainly did not is `fail`. Nothing is sent twice, for a write that is asked for again
-//! may happen twice.
+//! Nothing is sent twice, for a write that is asked for again may happen twice.
 
-use crate::wire::{
-    Asked, Compare, Expected, KeyValue, Put, Range, Step, TXN, Target, Txn, TxnDone, ask,
-};
+use super::calls::{NoAnswer, has_value, in_time, only, prefix, put, unchanged};
+use super::watches::Followers;
+use crate::checker::history::Value;
+use crate::live::system::{Client, Completion, Op};
+use crate::live::workload::{ELEMENT_PREFIX, Interface, list_key, register_key};
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
-use std::time::Duration;
-use tokio::time::timeout;
+use std::sync::Arc;
 use tonic::transport::Channel;
-use tonic::{Code, ConnectError, Status};
-use understudy_jepsen::checker::history::Value;
-use understudy_jepsen::live::system::{Client, Completion, Op};
-use understudy_jepsen::live::workload::{ELEMENT_PREFIX, Interface, list_key, register_key};
+use understudy_etcd::messages::etcdserverpb::kv_client::KvClient;
+use understudy_etcd::messages::etcdserverpb::request_op::Request;
+use understudy_etcd::messages::etcdserverpb::response_op::Response;
+use understudy_etcd::messages::etcdserverpb::{
+    Compare, RangeRequest, RequestOp, TxnRequest, TxnResponse,
+};
+use understudy_etcd::messages::mvccpb::KeyValue;
 
-/// A few elections, so that one is waited for, and a client is not idle for a whole fault.
-const OPERATION_LIMIT: Duration = Duration::from_secs(3);
+/// A set is read in one answer.
+const ANSWER_BYTES_MAX: usize = 64 << 20;
 
 pub struct EtcdClient {
     pub channel: Channel,
     pub interface: Interface,
     /// Reads are answered from what the member has.
     pub serializable: bool,
+    pub followers: Arc<Followers>,
 }
 
 impl Client for EtcdClient {
@@ -36,6 +40,15 @@ impl Client for EtcdClient {
                 (Interface::Set, "add") => self.add(op).await,
                 (Interface::Set, "read") => self.read_set(op).await,
                 (Interface::Append, "txn") => self.append(op).await,
+                (Interface::Lock, "acquire") => self.acquire(op).await,
+                (Interface::Lock, "renew") => self.renew(op).await,
+                (Interface::Lock, "release") => self.release(op).await,
+                (Interface::Lock, "read") => self.read_lock(op).await,
+                (Interface::Watch, "write") => self.write_watched(op).await,
+                (Interface::Watch, "delete") => self.delete_watched(op).await,
+                (Interface::Watch, "watch") => self.watch(op).await,
+                (Interface::Watch, "begin") => self.begin(op).await,
+                (Interface::Watch, "follow") => self.follow(op).await,
                 _ => Err(Completion::fail(op, "this client has no such function")),
             };
             done.unwrap_or_else(|done| done)
@@ -44,7 +57,7 @@ impl Client for EtcdClient {
 }
 
 /// Both are what came of it; the second one early.
-type Outcome = Result<Completion, Completion>;
+pub type Outcome = Result<Completion, Completion>;
 
 impl EtcdClient {
     async fn read_register(&self, op: &Op) -> Outcome {
@@ -67,11 +80,7 @@ impl EtcdClient {
         };
         let if_old = match old {
             Value::Nil => unchanged(key_of(op), 0),
-            old => Compare {
-                target: Target::Value.into(),
-                key: key_of(op).into_bytes(),
-                expected: Some(Expected::Value(old.to_string().into_bytes())),
-            },
+            old => has_value(key_of(op), old.to_string()),
         };
         let step = put(key_of(op), new.to_string());
         self.write(op, vec![if_old], vec![step]).await?;
@@ -85,12 +94,7 @@ impl EtcdClient {
     }
 
     async fn read_set(&self, op: &Op) -> Outcome {
-        let range = Range {
-            key: ELEMENT_PREFIX.as_bytes().to_vec(),
-            end: after_all_with(ELEMENT_PREFIX),
-            serializable: self.serializable,
-        };
-        let found = self.read(op, vec![range]).await?;
+        let found = self.read(op, vec![prefix(ELEMENT_PREFIX)]).await?;
         let elements = found.iter().flatten();
         let elements = elements.map(|found| number(&found.key[ELEMENT_PREFIX.len()..]));
         Ok(Completion::ok(Value::List(elements.collect())))
@@ -129,7 +133,7 @@ impl EtcdClient {
         }
         let appended =
             |(key, list): (&String, &List)| list.appended.then(|| put(key.clone(), list.text()));
-        let puts: Vec<Step> = lists.iter().filter_map(appended).collect();
+        let puts: Vec<Request> = lists.iter().filter_map(appended).collect();
         // What only reads is done: all of it was read at one moment.
         if !puts.is_empty() {
             let read = lists
@@ -140,89 +144,61 @@ impl EtcdClient {
         Ok(Completion::ok(Value::List(done)))
     }
 
-    /// What is there, range by range, at one moment. A read changes nothing, so without an answer it failed.
-    async fn read(
+    /// What is there, range by range, at one moment. One range is a call of its own, as clients mostly ask for it.
+    pub(super) async fn read(
         &self,
         op: &Op,
-        mut ranges: Vec<Range>,
+        mut ranges: Vec<RangeRequest>,
     ) -> Result<Vec<Vec<KeyValue>>, Completion> {
         for range in &mut ranges {
             range.serializable = self.serializable;
         }
-        let steps = ranges.into_iter().map(|range| Step {
-            asked: Some(Asked::Range(range)),
-        });
+        if let [range] = &ranges[..] {
+            let found = in_time(self.kv().range(range.clone())).await;
+            return Ok(vec![found.map_err(|why| why.of_a_read(op))?.kvs]);
+        }
+        let steps = ranges.into_iter().map(Request::RequestRange);
         let done = self.send(Vec::new(), steps.collect()).await;
-        let done = done.map_err(|refused| Completion::fail(op, refused.why()))?;
-        let ranged = done.answers.into_iter();
-        Ok(ranged
-            .map(|answer| answer.ranged.unwrap_or_default().found)
-            .collect())
+        let answers = done.map_err(|why| why.of_a_read(op))?.responses.into_iter();
+        let found = answers.map(|answer| match answer.response {
+            Some(Response::ResponseRange(found)) => found.kvs,
+            _ => Vec::new(),
+        });
+        Ok(found.collect())
     }
 
-    async fn write(
+    pub(super) async fn write(
         &self,
         op: &Op,
         compare: Vec<Compare>,
-        steps: Vec<Step>,
-    ) -> Result<(), Completion> {
+        steps: Vec<Request>,
+    ) -> Result<TxnResponse, Completion> {
         match self.send(compare, steps).await {
-            Ok(done) if done.succeeded => Ok(()),
+            Ok(done) if done.succeeded => Ok(done),
             Ok(_) => Err(Completion::fail(op, "the condition did not hold")),
-            Err(refused) => Err(refused.of_a_write(op)),
+            Err(why) => Err(why.of_a_write(op)),
         }
     }
 
-    async fn send(&self, compare: Vec<Compare>, steps: Vec<Step>) -> Result<TxnDone, ChangeError> {
-        let asked = ask(&self.channel, TXN, Txn { compare, steps });
-        match timeout(OPERATION_LIMIT, asked).await {
-            Ok(answer) => answer.map_err(ChangeError::Status),
-            Err(_) => Err(ChangeError::Silent),
-        }
-    }
-}
-
-/// Why there is no answer.
-enum ChangeError {
-    Silent,
-    Status(Status),
-}
-
-impl ChangeError {
-    fn why(&self) -> String {
-        match self {
-            ChangeError::Silent => "no answer in time".to_string(),
-            ChangeError::Status(status) => format!("{:?}: {}", status.code(), status.message()),
-        }
-    }
-
-    /// Only these say that nothing was done and nothing will be: whatever else etcd says, it may say it after it handed the write to
-    /// its log.
-    fn of_a_write(&self, op: &Op) -> Completion {
-        let certain = match self {
-            ChangeError::Silent => false,
-            ChangeError::Status(status) => {
-                let nobody_was_reached =
-                    std::error::Error::source(status).is_some_and(is_of_connecting);
-                let never_in_the_log = status.message() == "raft proposal dropped";
-                let refused = [
-                    Code::InvalidArgument,
-                    Code::ResourceExhausted,
-                    Code::Unimplemented,
-                ];
-                nobody_was_reached || never_in_the_log || refused.contains(&status.code())
-            }
+    async fn send(
+        &self,
+        compare: Vec<Compare>,
+        steps: Vec<Request>,
+    ) -> Result<TxnResponse, NoAnswer> {
+        let steps = steps.into_iter().map(|step| RequestOp {
+            request: Some(step),
+        });
+        let asked = TxnRequest {
+            compare,
+            success: steps.collect(),
+            failure: Vec::new(),
         };
-        match certain {
-            true => Completion::fail(op, self.why()),
-            false => Completion::info(op, self.why()),
-        }
+        in_time(self.kv().txn(asked)).await
     }
-}
 
-/// Whether it was not even sent.
-fn is_of_connecting(error: &(dyn std::error::Error + 'static)) -> bool {
-    error.is::<ConnectError>() || error.source().is_some_and(is_of_connecting)
+    fn kv(&self) -> KvClient<Channel> {
+        KvClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+    }
 }
 
 #[derive(Default)]
@@ -263,42 +239,8 @@ fn key_of(op: &Op) -> String {
     register_key(op.key.as_ref().unwrap_or(&Value::Nil))
 }
 
-fn only(key: String) -> Range {
-    Range {
-        key: key.into_bytes(),
-        ..Range::default()
-    }
-}
-
-fn put(key: String, value: String) -> Step {
-    Step {
-        asked: Some(Asked::Put(Put {
-            key: key.into_bytes(),
-            value: value.into_bytes(),
-        })),
-    }
-}
-
-/// If nobody wrote it since.
-fn unchanged(key: String, mod_revision: i64) -> Compare {
-    Compare {
-        target: Target::ModRevision.into(),
-        key: key.into_bytes(),
-        expected: Some(Expected::ModRevision(mod_revision)),
-    }
-}
-
-/// The first key behind all that begin so. The prefix does not end in the greatest byte.
-fn after_all_with(prefix: &str) -> Vec<u8> {
-    let mut end = prefix.as_bytes().to_vec();
-    if let Some(last) = end.last_mut() {
-        *last += 1;
-    }
-    end
-}
-
 /// What is no number was written by nobody, and is for the checker to find.
-fn number(digits: &[u8]) -> Value {
+pub fn number(digits: &[u8]) -> Value {
     let text = String::from_utf8_lossy(digits);
     text.parse().map_or(Value::text(&text), Value::Int)
 }
@@ -314,15 +256,16 @@ fn step_of(step: &Value) -> Option<(&str, &Value, &Value)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use understudy_jepsen::checker::history::event::Type;
+    use crate::checker::history::event::Type;
+    use tonic::Status;
 
-    fn client() -> EtcdClient {
-        // Nobody listens on port 1 of loopback.
-        let nobody = tonic::transport::Endpoint::from_static("http://127.0.0.1:1");
+    fn client_of(address: std::net::SocketAddr) -> EtcdClient {
+        let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}"));
         EtcdClient {
-            channel: nobody.connect_lazy(),
+            channel: endpoint.unwrap().connect_lazy(),
             interface: Interface::Register,
             serializable: false,
+            followers: Arc::new(Followers::new(Vec::new())),
         }
     }
 
@@ -332,8 +275,11 @@ mod tests {
 
     #[test]
     fn only_what_cannot_have_happened_failed() {
-        let kind = |status: Status| ChangeError::Status(status).of_a_write(&write()).kind;
+        let kind = |status: Status| NoAnswer::Status(status).of_a_write(&write()).kind;
+        let mut broken = Status::resource_exhausted("h2 protocol error");
+        broken.set_source(Arc::new(std::io::Error::other("too many resets")));
         for perhaps in [
+            broken,
             Status::unavailable("etcdserver: request timed out"),
             Status::unavailable(
                 "etcdserver: request timed out, possibly due to previous leader failure",
@@ -353,11 +299,15 @@ mod tests {
         ] {
             assert_eq!(kind(never.clone()), Type::Fail, "{never}");
         }
-        assert_eq!(ChangeError::Silent.of_a_write(&write()).kind, Type::Info);
+        assert_eq!(NoAnswer::Silent.of_a_write(&write()).kind, Type::Info);
     }
 
     #[tokio::test]
     async fn a_write_that_reached_nobody_failed_and_so_does_every_read() {
+        // The port is ours, and nobody listens there.
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let client = || client_of(socket.local_addr().unwrap());
         let written = client().invoke(&write()).await;
         assert_eq!(written.kind, Type::Fail, "{written:?}");
         let read = client().invoke(&Op::keyed("read", 1, Value::Nil)).await;
@@ -368,19 +318,12 @@ mod tests {
     async fn a_write_that_was_sent_and_not_answered_is_unknown() {
         // Whoever connects is listened to and then left alone.
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let at = format!("http://{}", listener.local_addr().unwrap());
+        let mut client = client_of(listener.local_addr().unwrap());
         tokio::spawn(async move {
             use tokio::io::AsyncReadExt;
             let (mut socket, _) = listener.accept().await.unwrap();
             let _ = socket.read(&mut [0; 4096]).await;
         });
-        let channel = tonic::transport::Endpoint::from_shared(at)
-            .unwrap()
-            .connect_lazy();
-        let mut client = EtcdClient {
-            channel,
-            ..client()
-        };
         let written = client.invoke(&write()).await;
         assert_eq!(written.kind, Type::Info, "{written:?}");
     }
@@ -392,13 +335,13 @@ mod tests {
             ..List::default()
         };
         let found = KeyValue {
-            value: list.text().into_bytes(),
+            value: list.text().into(),
             mod_revision: 5,
             ..KeyValue::default()
         };
         let again = List::of(&found);
         assert_eq!((again.value(), again.mod_revision), (list.value(), 5));
         assert_eq!(List::default().value(), Value::Nil);
-        assert_eq!(after_all_with("e/"), b"e0");
+        assert_eq!(prefix("e/").range_end, "e0");
     }
 }

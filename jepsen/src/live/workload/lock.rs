@@ -1,0 +1,113 @@
+//! Locks that end with a lease: a worker takes one, renews it for a while, and releases it or just lets it end. All read who has them.
+//!
+//! Reads are most of it: each is a witness that a lease was still there, or was not. In the end every lock is taken once more, so a lease
+//! that never ends is noticed too.
+
+use super::{CheckerReport, Expectation, Generator, Interface, Workload};
+use crate::checker::history::event::Type;
+use crate::checker::history::{InputError, Operations, Value};
+use crate::checker::leased_locks;
+use crate::dice::Dice;
+use crate::live::system::{Completion, Guarantees, Op};
+
+/// Of a lease: longer than a failover, and shorter than most faults.
+pub const LEASE_SECONDS: i64 = 3;
+/// Fewer than workers, so that they compete.
+const LOCKS: i64 = 6;
+
+pub struct Lock;
+
+#[derive(Default)]
+struct WorkerGenerator {
+    /// The lock, and as which holder.
+    held: Option<(i64, Value)>,
+}
+
+pub fn lock_key(key: &Value) -> String {
+    format!("lock/{key}")
+}
+
+impl Generator for WorkerGenerator {
+    fn next(&mut self, dice: &mut Dice) -> Op {
+        let any = dice.below(LOCKS as u64) as i64;
+        let read = Op::keyed("read", any, Value::Nil);
+        let Some((lock, holder)) = self.held.clone() else {
+            return match dice.permille(300) {
+                true => Op::keyed("acquire", any, Value::Nil),
+                false => read,
+            };
+        };
+        // At twenty operations a second: a renewal each second, and a lock is held for two.
+        match dice.weighted(&[925, 50, 15, 10]) {
+            0 => read,
+            1 => Op::keyed("renew", lock, holder),
+            2 => {
+                self.held = None;
+                Op::keyed("release", lock, holder)
+            }
+            _ => {
+                self.held = None;
+                read
+            }
+        }
+    }
+
+    fn learn(&mut self, op: &Op, done: &Completion) {
+        match (op.f, done.kind) {
+            ("acquire", Type::Ok) => {
+                let holder = done.value.elements().and_then(<[Value]>::first).cloned();
+                self.held = op.key.as_ref().and_then(Value::as_int).zip(holder);
+            }
+            ("renew", Type::Ok) if done.value == Value::Bool(false) => self.held = None,
+            _ => {}
+        }
+    }
+}
+
+impl Workload for Lock {
+    fn name(&self) -> &'static str {
+        "lock"
+    }
+
+    fn about(&self) -> &'static str {
+        "locks with leases, by etcd's protocol; one holder at a time, and no lease ends early"
+    }
+
+    fn interface(&self) -> Interface {
+        Interface::Lock
+    }
+
+    fn rate_max(&self) -> f64 {
+        200.0
+    }
+
+    fn generator(&self, _worker: usize, _workers: usize) -> Box<dyn Generator> {
+        Box::new(WorkerGenerator::default())
+    }
+
+    /// Of a lock that nobody had.
+    fn write(&self, attempt: i64) -> Op {
+        Op::keyed("acquire", LOCKS + attempt, Value::Nil)
+    }
+
+    fn last(&self) -> Vec<Op> {
+        let acquire = |lock| Op::keyed("acquire", lock, Value::Nil);
+        (0..LOCKS).map(acquire).collect()
+    }
+
+    fn expectation(&self, guarantees: Guarantees) -> Expectation {
+        match guarantees.linearizable() {
+            true => Expectation::Holds,
+            false => Expectation::Open,
+        }
+    }
+
+    fn judge(
+        &self,
+        operations: &Operations,
+        _guarantees: Guarantees,
+    ) -> Result<Vec<CheckerReport>, InputError> {
+        let checked = leased_locks(operations)?;
+        Ok(vec![CheckerReport::of("leased-locks", operations, checked)])
+    }
+}

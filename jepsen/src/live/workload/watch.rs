@@ -1,0 +1,112 @@
+//! Keys are written and deleted while watches tell of it: some through the whole run (`follow`), others for a stretch that is past (`watch`).
+
+use super::{CheckerReport, Expectation, Generator, Interface, Workload};
+use crate::checker::history::event::Type;
+use crate::checker::history::{InputError, Operations, Value};
+use crate::checker::watches;
+use crate::dice::Dice;
+use crate::live::system::{Completion, Guarantees, Op};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+
+pub const WATCHED_PREFIX: &str = "w/";
+/// Two at each of three members.
+const FOLLOWERS: i64 = 6;
+const KEYS: u64 = 16;
+/// A stretch reaches back over at most so many of the worker's own changes: some seconds, so often over a failover.
+const REMEMBERED: usize = 50;
+
+#[derive(Default)]
+pub struct Watch {
+    next: Arc<AtomicI64>,
+}
+
+struct WorkerGenerator {
+    next: Arc<AtomicI64>,
+    /// Of its last changes.
+    revisions: VecDeque<i64>,
+}
+
+fn write(key: i64, next: &AtomicI64) -> Op {
+    Op::keyed(
+        "write",
+        key,
+        Value::Int(next.fetch_add(1, Ordering::Relaxed)),
+    )
+}
+
+fn of_each_follower(f: &'static str) -> Vec<Op> {
+    let op = |follower| Op::keyed(f, follower, Value::Nil);
+    (0..FOLLOWERS).map(op).collect()
+}
+
+impl Generator for WorkerGenerator {
+    fn next(&mut self, dice: &mut Dice) -> Op {
+        let key = dice.below(KEYS) as i64;
+        match (dice.weighted(&[80, 18, 2]), self.revisions.back()) {
+            (1, _) => Op::keyed("delete", key, Value::Nil),
+            (2, Some(to)) => {
+                let from = self.revisions[dice.index(self.revisions.len())];
+                let stretch = vec![Value::Int(from), Value::Int(*to)];
+                Op::new("watch", Value::List(stretch))
+            }
+            _ => write(key, &self.next),
+        }
+    }
+
+    fn learn(&mut self, _op: &Op, done: &Completion) {
+        if done.kind == Type::Ok {
+            self.revisions.extend(done.value.as_int());
+        }
+        if self.revisions.len() > REMEMBERED {
+            self.revisions.pop_front();
+        }
+    }
+}
+
+impl Workload for Watch {
+    fn name(&self) -> &'static str {
+        "watch"
+    }
+
+    fn about(&self) -> &'static str {
+        "watches of keys that change, by etcd's protocol; none misses, repeats or reorders a change"
+    }
+
+    fn interface(&self) -> Interface {
+        Interface::Watch
+    }
+
+    fn setup(&self) -> Vec<Op> {
+        of_each_follower("begin")
+    }
+
+    fn generator(&self, _worker: usize, _workers: usize) -> Box<dyn Generator> {
+        Box::new(WorkerGenerator {
+            next: self.next.clone(),
+            revisions: VecDeque::new(),
+        })
+    }
+
+    fn write(&self, _attempt: i64) -> Op {
+        write(0, &self.next)
+    }
+
+    fn last(&self) -> Vec<Op> {
+        of_each_follower("follow")
+    }
+
+    fn expectation(&self, _guarantees: Guarantees) -> Expectation {
+        Expectation::Holds
+    }
+
+    fn judge(
+        &self,
+        operations: &Operations,
+        _guarantees: Guarantees,
+    ) -> Result<Vec<CheckerReport>, InputError> {
+        let checked = watches(operations)?;
+        Ok(vec![CheckerReport::of("watches", operations, checked)])
+    }
+}
