@@ -14,6 +14,7 @@ use serde::Serialize;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::time::{Interval, MissedTickBehavior, interval_at};
 
 /// So few that they are loaded in a few seconds everywhere, and far more than there are requests on the way.
 pub const KEYS: usize = 10_000;
@@ -82,7 +83,7 @@ pub struct Span {
 /// When it begins and ends.
 #[derive(Clone, Copy, Debug)]
 pub struct Window {
-    from: Instant,
+    pub from: Instant,
     pub to: Instant,
 }
 
@@ -132,6 +133,33 @@ pub fn works<C: Caller>(callers: Vec<C>, data: &Arc<Data>, window: Window) -> Ve
     let work =
         |(number, caller)| -> Work { Box::pin(repeat(caller, data.clone(), dice(number), window)) };
     (0..).zip(callers).map(work).collect()
+}
+
+/// Workers whose own requests are not what is measured.
+pub fn beside(works: Vec<Work>) -> Vec<Work> {
+    let unseen = |work: Work| -> Work { Box::pin(async { work.await.map(|_| Seen::new()) }) };
+    works.into_iter().map(unseen).collect()
+}
+
+/// A caller that asks no more often than it is due.
+pub struct Paced<C> {
+    caller: C,
+    due: Interval,
+}
+
+impl<C> Paced<C> {
+    pub fn new(caller: C, first: Duration, every: Duration) -> Paced<C> {
+        let mut due = interval_at((Instant::now() + first).into(), every);
+        due.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        Paced { caller, due }
+    }
+}
+
+impl<C: Caller> Caller for Paced<C> {
+    async fn call(&mut self, key: &Bytes, value: &Bytes) -> anyhow::Result<()> {
+        self.due.tick().await;
+        self.caller.call(key, value).await
+    }
 }
 
 /// What one worker draws by.
@@ -195,6 +223,12 @@ pub struct Measured {
     /// What each copy put into its store, as the store counts it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stored_bytes: Option<f64>,
+    /// What all servers together have in memory at the end.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub resident_bytes: Option<f64>,
+    /// Of what is more than one request: a failover, a whole list.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub took_ms: Option<f64>,
 }
 
 /// Runs the workers through the window. `used` tells what servers and clients have used so far.
@@ -244,6 +278,8 @@ fn sum_up(seen: &Seen, used: &Used, window: Window) -> Measured {
         value_bytes: None,
         sent_bytes: used.sent_bytes.map(|bytes| bytes / answered),
         stored_bytes: used.stored_bytes.map(|bytes| bytes / answered),
+        resident_bytes: Some(used.resident_bytes as f64),
+        took_ms: None,
     }
 }
 

@@ -1,11 +1,12 @@
 //! Understudy beside Redis and etcd, on this machine and in one run: `make bench-peers` gets all of them and starts this.
 //!
-//!     peers                    rows of figures, each with its ratio to ours, in less than ten minutes
+//!     peers                    rows of figures, each with its ratio to ours, in about a quarter of an hour
 //!     peers --rows 1,4 --json
 //!     peers at-rest            what a cluster keeps and uses while nothing happens, with much in it
 //!
 //! `rows` says what is compared, `subjects` who is measured in which order, `stage` starts them, `load` is the one load for all.
-//! `understudy`, `redis` (with `resp`), `etcd` and `echo` start their servers and have a client each.
+//! `understudy`, `redis` (with `resp`), `etcd` and `echo` start their servers and have a client each. That of etcd
+//! (`etcd_clients`) also asks Understudy, with the loads of `etcd_loads` and `etcd_watches`.
 //!
 //! For Understudy, the bytes sent are from the metric `understudy_sent_record_bytes_total`, and the bytes on disk from
 //! `understudy_store_bytes_total`.
@@ -13,6 +14,9 @@
 mod at_rest;
 mod echo;
 mod etcd;
+mod etcd_clients;
+mod etcd_loads;
+mod etcd_watches;
 mod load;
 mod redis;
 mod resp;
@@ -61,9 +65,12 @@ enum Kind {
 
 #[derive(Args)]
 struct Beside {
-    /// Only these rows, 1 to 9
-    #[arg(long, value_delimiter = ',', value_name = "LIST", value_parser = clap::value_parser!(u8).range(1..=9))]
+    /// Only these rows, 1 to 16
+    #[arg(long, value_delimiter = ',', value_name = "LIST", value_parser = clap::value_parser!(u8).range(1..=16))]
     rows: Vec<u8>,
+    /// Leases in row 14 and watches in row 15, in whole hundreds; row 16 has ten times as many keys
+    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(100..=50_000))]
+    many: u32,
     #[command(flatten)]
     common: Common,
 }
@@ -166,6 +173,11 @@ struct Facts {
 
 impl Beside {
     async fn run(&self) -> anyhow::Result<()> {
+        let many = self.many as usize;
+        ensure!(
+            many.is_multiple_of(etcd_loads::PER_STREAM),
+            "--many takes whole hundreds"
+        );
         let (places, programs) = self.common.look_around()?;
         let chosen = |row: &&Row| self.rows.is_empty() || self.rows.contains(&row.number);
         let rows: Vec<&Row> = ROWS.iter().filter(chosen).collect();
@@ -175,12 +187,17 @@ impl Beside {
         };
         let subjects: Vec<Subject> = ORDER.iter().filter(needed).copied().collect();
         let mut found = vec![Vec::new(); subjects.len()];
-        let mut stage = Stage::new(places, self.common.span());
+        let mut stage = Stage::new(places, self.common.span(), many);
         for round in 1..=self.common.rounds {
             for (subject, found) in subjects.iter().zip(&mut found) {
                 let measured = measure(&mut stage, *subject).await?;
                 let (per_second, p50) = (measured.per_second, measured.p50_ms);
-                note!("round {round}: {subject:?}: {per_second:.0} a second, p50 {p50:.2} ms");
+                match measured.took_ms {
+                    Some(took) => note!("round {round}: {subject:?}: {took:.0} ms"),
+                    None => note!(
+                        "round {round}: {subject:?}: {per_second:.0} a second, p50 {p50:.2} ms"
+                    ),
+                }
                 found.push(measured);
             }
             stage.clear();

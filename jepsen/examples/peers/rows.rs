@@ -1,6 +1,7 @@
 //! The rows of the table: who stands beside whom, and which figures tell something there. Medians over the rounds; a ratio is made in
 //! each round, of figures that were measured within a minute or two, and then the median of the ratios is taken.
 
+use crate::etcd_loads::Load;
 use crate::load::Measured;
 use crate::subjects::*;
 use serde::Serialize;
@@ -23,6 +24,15 @@ const SPEED: &[Figure] = &[
     Figure::P99,
     Figure::ServerCpu,
     Figure::ClientCpu,
+];
+
+/// Of a load that leaves the servers time.
+const COST: &[Figure] = &[
+    Figure::PerSecond,
+    Figure::P50,
+    Figure::P99,
+    Figure::ServerShare,
+    Figure::Memory,
 ];
 
 pub const ROWS: &[Row] = &[
@@ -116,6 +126,73 @@ pub const ROWS: &[Row] = &[
         lines: &[("understudy, lazy", LAZY_256), ("one writer", WRITER_256)],
         figures: &[Figure::DiskRate, Figure::ValueRate],
     },
+    Row {
+        number: 10,
+        title: "etcd's clients: puts of 256 B, 64 clients",
+        lines: &[
+            ("understudy", ours(PUTS)),
+            ("etcd", theirs(PUTS)),
+            ("understudy, its own client", Subject::Native),
+        ],
+        figures: SPEED,
+    },
+    Row {
+        number: 11,
+        title: "etcd's clients: linearizable gets of 256 B, 64 clients",
+        lines: &[("understudy", ours(GETS)), ("etcd", theirs(GETS))],
+        figures: SPEED,
+    },
+    Row {
+        number: 12,
+        title: "etcd's clients: from a put to its event at each member, 64 clients that put",
+        lines: &[
+            ("understudy", ours(Load::WatchDelay)),
+            ("etcd", theirs(Load::WatchDelay)),
+        ],
+        figures: &[Figure::PerSecond, Figure::P50, Figure::P99],
+    },
+    Row {
+        number: 13,
+        title: "etcd's clients: from the leader's SIGKILL to the next acknowledged put",
+        lines: &[
+            ("understudy", ours(Load::Failover)),
+            ("etcd", theirs(Load::Failover)),
+        ],
+        figures: &[Figure::Took],
+    },
+    Row {
+        number: 14,
+        title: "etcd's clients: renewals of many leases, each every 3.3 s, 100 on a stream",
+        lines: &[
+            ("understudy", ours(Load::Leases)),
+            ("etcd", theirs(Load::Leases)),
+        ],
+        figures: COST,
+    },
+    Row {
+        number: 15,
+        title: "etcd's clients: events of many watches, 100 on a stream, 1,000 puts a second",
+        lines: &[
+            ("understudy", ours(Load::Watches)),
+            ("etcd", theirs(Load::Watches)),
+        ],
+        figures: COST,
+    },
+    Row {
+        number: 16,
+        title: "etcd's clients: lists of many keys in pages of 500, 1,000 puts a second",
+        lines: &[
+            ("understudy", ours(Load::List)),
+            ("etcd", theirs(Load::List)),
+        ],
+        figures: &[
+            Figure::Took,
+            Figure::P50,
+            Figure::P99,
+            Figure::ServerShare,
+            Figure::Memory,
+        ],
+    },
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -130,6 +207,10 @@ enum Figure {
     OnDisk,
     DiskRate,
     ValueRate,
+    /// Of one processor.
+    ServerShare,
+    Memory,
+    Took,
 }
 
 impl Figure {
@@ -146,6 +227,9 @@ impl Figure {
             Figure::OnDisk => ("B on disk", "disk_bytes"),
             Figure::DiskRate => ("MB/s on disk", "disk_mb_per_second"),
             Figure::ValueRate => ("MB/s of values", "value_mb_per_second"),
+            Figure::ServerShare => ("server CPU %", "server_cpu_percent"),
+            Figure::Memory => ("MB in memory", "resident_mb"),
+            Figure::Took => ("ms in all", "took_ms"),
         }
     }
 
@@ -162,6 +246,11 @@ impl Figure {
             Figure::OnDisk => Some(measured.disk_bytes / COPIES),
             Figure::DiskRate => Some(megabytes(measured.disk_bytes)),
             Figure::ValueRate => measured.value_bytes.map(megabytes),
+            Figure::ServerShare => measured
+                .server_cpu_us
+                .map(|us| us * measured.per_second / 1e4),
+            Figure::Memory => measured.resident_bytes.map(|bytes| bytes / 1e6),
+            Figure::Took => measured.took_ms,
         }
     }
 }

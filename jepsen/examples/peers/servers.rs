@@ -97,6 +97,14 @@ impl Servers {
         }
     }
 
+    /// SIGKILL.
+    pub async fn kill(&self, name: &str) -> anyhow::Result<()> {
+        let found = self.processes.iter().find(|(known, _)| known == name);
+        let (_, process) = found.with_context(|| format!("there is no {name}"))?;
+        ensure!(process.kill().await?, "{name} did not run");
+        Ok(())
+    }
+
     pub fn pids(&self) -> Vec<u32> {
         self.pids_of("")
     }

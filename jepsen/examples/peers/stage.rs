@@ -1,10 +1,12 @@
 //! Where everything is measured: one system at a time runs here, with folders that were empty when it started.
 
 use crate::echo::Echo;
-use crate::etcd::{self, Etcd};
+use crate::etcd::Etcd;
+use crate::etcd_clients::What;
+use crate::etcd_loads::{Asked, Load};
 use crate::load::{Caller, Data, Measured, Span, Window, fill, measure, works};
 use crate::redis::{self, Redis};
-use crate::subjects::{CLIENTS, Subject};
+use crate::subjects::{CLIENTS, Server, Subject};
 use crate::understudy::{self, Mode, Understudy};
 use crate::used::Used;
 use crate::writer;
@@ -40,15 +42,18 @@ struct Running {
 pub struct Stage {
     places: Places,
     span: Span,
+    /// Leases, or watches.
+    many: usize,
     data: Arc<Data>,
     running: Running,
 }
 
 impl Stage {
-    pub fn new(places: Places, span: Span) -> Stage {
+    pub fn new(places: Places, span: Span, many: usize) -> Stage {
         Stage {
             places,
             span,
+            many,
             data: Data::new(VALUE_BYTES),
             running: Running::default(),
         }
@@ -70,6 +75,8 @@ impl Stage {
             Subject::Redis { clients, what } => self.redis(clients, what).await,
             Subject::RedisPipeline { in_flight } => self.redis_pipeline(in_flight).await,
             Subject::Etcd { clients, what } => self.etcd(clients, what).await,
+            Subject::Spoken(server, load) => self.spoken(server, load).await,
+            Subject::Native => self.native().await,
             Subject::Echo => self.echo().await,
             Subject::Writer { value_kib } => self.writer(value_kib * KIB).await,
         }
@@ -132,14 +139,53 @@ impl Stage {
         measure(works, window, || redis.used()).await
     }
 
-    async fn etcd(&mut self, clients: usize, what: etcd::What) -> anyhow::Result<Measured> {
+    async fn etcd(&mut self, clients: usize, what: What) -> anyhow::Result<Measured> {
         let (span, data) = (self.span, self.data.clone());
         let etcd = self.only_etcd().await?;
-        if what == etcd::What::Get {
-            fill(etcd.callers(CLIENTS, etcd::What::Put).await?, &data).await?;
+        if what == What::Get {
+            fill(etcd.members.callers(CLIENTS, What::Put).await?, &data).await?;
         }
-        let callers = etcd.callers(clients, what).await?;
+        let callers = etcd.members.callers(clients, what).await?;
         run(callers, &data, span, || etcd.used()).await
+    }
+
+    async fn spoken(&mut self, server: Server, load: Load) -> anyhow::Result<Measured> {
+        let (span, many, program) = (self.span, self.many, self.places.understudy.clone());
+        if load.needs_new_cluster() {
+            self.clear();
+        }
+        let (members, servers, name) = match server {
+            Server::Etcd => {
+                let etcd = self.only_etcd().await?;
+                (etcd.members.clone(), etcd.servers(), "etcd")
+            }
+            Server::Understudy => {
+                let understudy = self.only_understudy().await?;
+                let members = understudy.enable_etcd(&program).await?;
+                (members, understudy.servers(), "node")
+            }
+        };
+        let asked = Asked {
+            members: &members,
+            servers,
+            name,
+            span,
+            many,
+        };
+        let measured = asked.measure(load).await;
+        if load == Load::Failover {
+            self.clear();
+        }
+        measured
+    }
+
+    async fn native(&mut self) -> anyhow::Result<Measured> {
+        let (span, data, program) = (self.span, self.data.clone(), self.places.understudy.clone());
+        let understudy = self.only_understudy().await?;
+        understudy.enable_etcd(&program).await?;
+        let put = understudy::What::PutEverywhere;
+        let callers = understudy.callers(CLIENTS, 1, "etcd", put).await?;
+        run(callers, &data, span, || understudy.used()).await
     }
 
     async fn echo(&mut self) -> anyhow::Result<Measured> {

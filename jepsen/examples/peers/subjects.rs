@@ -1,6 +1,7 @@
 //! Everything that is measured, and the order in which a round does that.
 
-use crate::{etcd, redis, understudy};
+use crate::etcd_loads::Load;
+use crate::{etcd_clients as etcd, redis, understudy};
 
 /// Who is asked what, and by how many clients at a time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -26,11 +27,22 @@ pub enum Subject {
         clients: usize,
         what: etcd::What,
     },
+    /// By etcd's protocol, with the same clients.
+    Spoken(Server, Load),
+    /// Puts of Understudy's own client into the namespace of etcd's clients.
+    Native,
     Echo,
     /// With syncs, without any server.
     Writer {
         value_kib: usize,
     },
+}
+
+/// Who answers etcd's protocol.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Server {
+    Understudy,
+    Etcd,
 }
 
 /// Of a row that does not say otherwise, each with one request on the way.
@@ -51,6 +63,17 @@ const fn redis(clients: usize, what: redis::What) -> Subject {
 const fn etcd(clients: usize, what: etcd::What) -> Subject {
     Subject::Etcd { clients, what }
 }
+
+pub const fn ours(load: Load) -> Subject {
+    Subject::Spoken(Server::Understudy, load)
+}
+
+pub const fn theirs(load: Load) -> Subject {
+    Subject::Spoken(Server::Etcd, load)
+}
+
+pub const PUTS: Load = Load::Calls(etcd::What::Put);
+pub const GETS: Load = Load::Calls(etcd::What::Get);
 
 pub const LAZY: Subject = understudy(CLIENTS, 1, understudy::What::Put);
 pub const LAZY_OF_FEW: Subject = understudy(4, CLIENTS / 4, understudy::What::Put);
@@ -74,7 +97,7 @@ pub const WRITER_256: Subject = Subject::Writer { value_kib: 256 };
 
 /// Those that are compared stand near each other, and a system is started as rarely as that allows. `LAZY` comes right after a
 /// start, so that its bytes are those before anything is compacted.
-pub const ORDER: [Subject; 20] = [
+pub const ORDER: [Subject; 35] = [
     ETCD_PUT,
     REDIS_SET,
     LAZY,
@@ -95,4 +118,19 @@ pub const ORDER: [Subject; 20] = [
     LAZY_16,
     WRITER_256,
     LAZY_256,
+    theirs(PUTS),
+    theirs(GETS),
+    theirs(Load::WatchDelay),
+    theirs(Load::Failover),
+    Subject::Native,
+    ours(PUTS),
+    ours(GETS),
+    ours(Load::WatchDelay),
+    ours(Load::Failover),
+    theirs(Load::Leases),
+    ours(Load::Leases),
+    theirs(Load::Watches),
+    ours(Load::Watches),
+    theirs(Load::List),
+    ours(Load::List),
 ];

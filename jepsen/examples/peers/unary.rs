@@ -1,4 +1,4 @@
-//! One unary call after the other over a connection of its own: how etcd is asked, and the echo.
+//! One unary call after the other over a connection of its own: how the echo is asked.
 
 use prost::Message;
 use std::time::Duration;

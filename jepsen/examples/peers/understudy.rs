@@ -1,5 +1,6 @@
 //! Understudy, three managers and three nodes with the settings that they have by default, asked through its Rust client.
 
+use crate::etcd_clients::Members;
 use crate::load::Caller;
 use crate::servers::{START_LIMIT, Servers, free_ports, metric, metrics};
 use crate::used::Used;
@@ -103,6 +104,19 @@ impl Understudy {
         };
         self.servers.until(PATIENCE, make).await?;
         self.servers.until(PATIENCE, || self.is_whole()).await
+    }
+
+    /// As a person does it; then its nodes are the members that etcd's clients ask.
+    pub async fn enable_etcd(&self, program: &Path) -> anyhow::Result<Members> {
+        let endpoints: Vec<String> = endpoints(&self.ports).collect();
+        let mut command = tokio::process::Command::new(program);
+        command.args(["etcd", "enable", "--endpoints", &endpoints.join(",")]);
+        let ended = command.kill_on_drop(true).output().await?;
+        let said = String::from_utf8_lossy(&ended.stderr);
+        ensure!(ended.status.success(), "etcd enable: {}", said.trim());
+        self.servers.until(PATIENCE, || self.is_whole()).await?;
+        let members = || Members::ask(&self.ports[..NODES]);
+        self.servers.until(START_LIMIT, members).await
     }
 
     async fn has_nodes(&self) -> anyhow::Result<()> {

@@ -14,6 +14,8 @@ pub struct Used {
     /// Of this process, in which all clients are.
     pub client_cpu: Duration,
     pub disk_bytes: u64,
+    /// Of all servers, at the later moment.
+    pub resident_bytes: u64,
     /// Sent to each further copy, where the system tells it.
     pub sent_bytes: Option<f64>,
     /// Put into each copy's store, likewise.
@@ -27,6 +29,7 @@ impl Used {
             server_cpu: cpu(pids)?,
             client_cpu: cpu(&[std::process::id()])?,
             disk_bytes: disk_bytes(pids)?,
+            resident_bytes: resident_together(pids)?,
             sent_bytes: None,
             stored_bytes: None,
         })
@@ -38,6 +41,7 @@ impl Used {
             server_cpu: self.server_cpu.saturating_sub(before.server_cpu),
             client_cpu: self.client_cpu.saturating_sub(before.client_cpu),
             disk_bytes: self.disk_bytes.saturating_sub(before.disk_bytes),
+            resident_bytes: self.resident_bytes,
             sent_bytes: less(self.sent_bytes, before.sent_bytes),
             stored_bytes: less(self.stored_bytes, before.stored_bytes),
         }
@@ -70,6 +74,16 @@ fn disk_bytes(pids: &[u32]) -> anyhow::Result<u64> {
 pub fn resident_bytes(pid: u32) -> anyhow::Result<u64> {
     let kib = number_after(&read(pid, "status")?, "VmRSS:");
     Ok(kib.context("/proc tells no VmRSS")? * 1_024)
+}
+
+/// Of several processes: a page that they share, as of their program, counts once.
+fn resident_together(pids: &[u32]) -> anyhow::Result<u64> {
+    let mut kib = 0;
+    for pid in pids {
+        let share = number_after(&read(*pid, "smaps_rollup")?, "Pss:");
+        kib += share.with_context(|| format!("/proc/{pid}/smaps_rollup tells no Pss"))?;
+    }
+    Ok(kib * 1_024)
 }
 
 /// What a folder takes on its disk, as `du` counts it.
