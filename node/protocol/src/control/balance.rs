@@ -214,8 +214,7 @@ impl Leader {
         let away = wanted == Some(full.site.as_str()) && full.site != empty.site;
         is_settled(row)
             && !away
-            && row.is_secondary(empty.copy())
-            && row.candidates().any(|copy| copy == empty.copy())
+            && self.may_take_over(turn, shard, empty.copy())
             && rank(&empty.site) <= rank(&full.site)
     }
 

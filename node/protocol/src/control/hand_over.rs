@@ -32,14 +32,7 @@ impl Leader {
         };
         let under_way = self.shards.of(shard);
         let under_way = under_way.failover.is_some() || under_way.hand_over.is_some();
-        let candidate = row.candidates().any(|c| c == target);
-        let damaged = self
-            .nodes
-            .report(shard, target)
-            .is_some_and(|it| it.damaged);
-        let may_take = row.is_secondary(target) && candidate && !damaged;
-        let may_take = may_take && self.is_usable(turn, target.node);
-        if under_way || !may_take || turn.tables.process_of(target).is_none() {
+        if under_way || !self.may_take_over(turn, shard, target) {
             return;
         }
         let handing = HandingOver {
@@ -51,6 +44,15 @@ impl Leader {
         };
         self.shards.change(shard, |it| it.hand_over = Some(handing));
         self.ask_to_hand_over(turn, shard);
+    }
+
+    /// Whoever chooses a target chooses among these. One that is refused would be chosen again and again, and the primary would stay.
+    pub(super) fn may_take_over(&self, turn: &Turn, shard: ShardId, copy: CopyId) -> bool {
+        let row = turn.tables.shard(shard);
+        row.is_some_and(|row| row.is_secondary(copy) && row.candidates().any(|c| c == copy))
+            && self.is_sound(shard, copy)
+            && self.is_usable(turn, copy.node)
+            && turn.tables.process_of(copy).is_some()
     }
 
     fn ask_to_hand_over(&mut self, turn: &mut Turn, shard: ShardId) {
@@ -157,8 +159,7 @@ impl Leader {
         row.secondaries
             .iter()
             .copied()
-            .filter(|c| row.candidates().any(|candidate| candidate == *c))
-            .filter(|c| self.is_usable(turn, c.node) && turn.tables.process_of(*c).is_some())
+            .filter(|c| self.may_take_over(turn, shard, *c))
             .min_by_key(|c| {
                 let load = self.load(turn.tables, c.node, 0) + self.handing_to(c.node);
                 (

@@ -179,8 +179,7 @@ impl Leader {
         let there = row.secondaries.iter().copied();
         let there = there.filter(|copy| site(turn, copy.node) == wanted);
         there
-            .filter(|copy| row.candidates().any(|candidate| candidate == *copy))
-            .filter(|copy| self.is_usable(turn, copy.node) && follows(copy))
+            .filter(|copy| self.may_take_over(turn, shard, *copy) && follows(copy))
             .min_by_key(|copy| {
                 let load = self.load(turn.tables, copy.node, 0) + self.handing_to(copy.node);
                 let has = self.nodes.report(shard, *copy).map(|report| report.last);

@@ -225,7 +225,7 @@ impl Leader {
     }
 
     /// Whether it told of no damage.
-    fn is_sound(&self, shard: ShardId, copy: CopyId) -> bool {
+    pub(super) fn is_sound(&self, shard: ShardId, copy: CopyId) -> bool {
         let report = self.nodes.report(shard, copy);
         report.is_none_or(|report| !report.damaged)
     }

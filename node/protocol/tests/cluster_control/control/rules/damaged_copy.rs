@@ -227,3 +227,21 @@ fn a_sound_copy_is_promoted_before_a_damaged_one() {
         assert_eq!(harness.primary(IN_SYNC), primary, "beside 1.{version}");
     }
 }
+
+/// The damaged copy stays a secondary while it has orphans, and its node may be the one with the fewest primaries.
+#[test]
+fn a_node_that_is_drained_hands_over_to_the_sound_copy() {
+    for damaged in [0, 1] {
+        let mut harness = LeaderHarness::new();
+        let (primary, others) = (harness.primary(S1), harness.others(S1));
+        let (damaged, sound) = (others[damaged], others[1 - damaged]);
+        harness.tells(primary, false, Epoch(1), 0);
+        harness.tells(damaged, true, Epoch(1), 3);
+        let (node, drain) = (NodeId(primary), true);
+        harness.apply(Command::DrainNode { node, drain });
+        let mut actions = harness.step(Input::TablesChanged);
+        actions.extend(harness.pass(500, &[1, 2, 3]));
+        let asked = handed_over(&actions).into_iter().find(|it| it.shard == S1);
+        assert_eq!(asked.map(|it| it.target.node), Some(NodeId(sound)));
+    }
+}
