@@ -55,7 +55,9 @@ struct Inventories<'a> {
 }
 
 impl<'a> Inventories<'a> {
-    /// A machine that was replaced may answer beside its successor. Then the store counts that the newest tables name.
+    /// A machine that was replaced may answer beside its successor, or without it. It does not speak for the node: the successor may run,
+    /// and have epochs and writes of which nobody else knows. So the store counts that the newest tables name. Another one counts only if
+    /// no tables knew it, for then it came after them.
     fn new(found: &'a [Inventory], folder: &Tables) -> Inventories<'a> {
         let newest = found.iter().filter_map(|found| found.tables.as_ref());
         let newest = newest.max_by_key(|known| known.version());
@@ -67,8 +69,16 @@ impl<'a> Inventories<'a> {
             let is_named = found.copy().is_some_and(|copy| named.contains(&copy));
             (is_named, found.process.is_some())
         };
+        let was_replaced = |inventory: &Inventory| {
+            inventory.copy().is_some_and(|copy| {
+                let own = inventory.tables.iter().flat_map(|known| &known.nodes);
+                let mut earlier = own.chain(folder.nodes());
+                let was_known = folder.is_lost(copy) || earlier.any(|node| node.copy() == copy);
+                was_known && named.iter().any(|it| it.node == copy.node && *it != copy)
+            })
+        };
         let mut stores: BTreeMap<NodeId, &Inventory> = BTreeMap::new();
-        for inventory in found {
+        for inventory in found.iter().filter(|it| !was_replaced(it)) {
             let Some(node) = inventory.node else { continue };
             let known = stores.get(&node);
             if known.is_none_or(|known| rank(known) < rank(inventory)) {

@@ -388,6 +388,33 @@ fn of_two_stores_of_a_node_the_one_counts_that_the_newest_tables_name() {
     }
 }
 
+/// The same, and the successor does not answer. It is primary, and may run: a person has to say that it does not.
+#[test]
+fn a_machine_that_was_replaced_does_not_answer_for_its_successor() {
+    let (mut harness, _, mut nodes) = placed(ReplicationMode::Lazy);
+    let (folder, old) = (harness.tables.clone(), nodes[0]);
+    harness.is_down(old.node);
+    nodes[0] = harness.register("n1", 11, "a").unwrap();
+    let shard = create(&mut harness, "later", ReplicationMode::Lazy);
+    place(&mut harness, shard, &nodes);
+    let with = |first: ProcessId| {
+        let first = Inventory {
+            tables: Some(known(&folder)),
+            copies: Vec::new(),
+            ..holds(first, shard, (0, 0))
+        };
+        let others = [1, 2].map(|n| runs(nodes[n], shard, (1, 9), &harness.tables));
+        let found: Vec<_> = others.into_iter().chain([first]).collect();
+        let Recovered { report, .. } = recover(folder.clone(), &found, MANAGERS, NOW).unwrap();
+        (report.nodes[0].answered, report.nodes[0].store)
+    };
+    assert_eq!(with(old), (NodeResponse::No, nodes[0].store));
+    // A node that has just set a damaged store aside has one that no tables know.
+    let store = StoreId(12);
+    let empty = ProcessId { store, ..old };
+    assert_eq!(with(empty), (NodeResponse::Holds, store));
+}
+
 #[test]
 fn a_primary_that_may_be_cut_off_alone_waits_for_a_person() {
     let (harness, shard, nodes) = placed(ReplicationMode::InSync);
