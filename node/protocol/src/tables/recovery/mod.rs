@@ -5,6 +5,7 @@
 //! did not answer; and a shard whose primary does not run goes through a failover (`rows`). Relied upon: no process of a store
 //! that did not answer acts any more, which a person says.
 
+mod epochs;
 mod held;
 mod left_out;
 mod report;
@@ -348,7 +349,10 @@ impl Tables {
         let epochs = naming.shards.values().map(|row| row.epoch);
         let spent = epochs.fold(naming.spent_epoch, Epoch::max);
         if self.settings.feature_level.has(Feature::StrictTables) {
-            naming.spent_epoch = Epoch(spent.0 + found.apart().max(UNKNOWN));
+            naming.spent_epoch = match found.all {
+                true => Epoch(spent.0 + UNKNOWN),
+                false => found.epoch_after(spent),
+            };
         }
         let made_since = report.unknown.len() as u64;
         naming.last_namespace = NamespaceId(last.0 + made_since + found.apart());
@@ -396,9 +400,8 @@ impl Inventories<'_> {
         }
     }
 
-    /// The same where a number that is given twice mixes up data. Who does not answer may have gone on with managers that somebody
-    /// recovered there, from the same tables as here. So each recovery goes on from its own second. Until 2106 these are fewer than the
-    /// epochs that a restore adds, and no shard changes its primary every second.
+    /// The same for ids that mix up data when they are given twice. Who does not answer may have gone on with managers that somebody
+    /// recovered there, from the same tables as here. So each recovery goes on from its own second.
     fn apart(&self) -> u64 {
         match self.all {
             true => 0,

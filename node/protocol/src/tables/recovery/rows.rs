@@ -273,7 +273,7 @@ impl<'a> FoundShard<'a> {
         let chosen = row.primary.map(ProcessId::copy);
         let heard_all = self.found.all && action != RecoveryAction::Person;
         row.begun = Some(Begun {
-            epoch: Epoch(highest.next().0 + self.found.apart()),
+            epoch: self.found.epoch_after(highest),
             preferred,
             forced: chosen
                 .filter(|_| action == RecoveryAction::Person)

@@ -23,6 +23,7 @@ mod lost_stores;
 mod near_writers;
 mod old_copies;
 mod placement;
+mod recovered_sites;
 mod standstill;
 
 pub(super) const S1: ShardId = ShardId(1);

@@ -1,0 +1,77 @@
+//! Sites whose managers were recovered without each other, and that meet again: the later recovery goes on.
+
+use super::*;
+use understudy_protocol::tables::recovery::{HeldCopy, Inventory, recover};
+
+const NOW: u64 = 1_795_365_000_000;
+const LAST: LogPosition = LogPosition {
+    epoch: Epoch(1),
+    version: Version(9),
+};
+
+/// Only that node answers.
+fn recovered_at(n: u64, folder: &Tables, now_ms: u64) -> Tables {
+    let found = Inventory {
+        node: Some(NodeId(n)),
+        store: StoreId(n.into()),
+        copies: vec![HeldCopy {
+            shard: S1,
+            promise: LAST.epoch,
+            last: LAST,
+            complete: true,
+            present: true,
+            ..HeldCopy::default()
+        }],
+        ..Inventory::default()
+    };
+    let recovered = recover(folder.clone(), &[found], "managers", now_ms);
+    recovered.unwrap().tables
+}
+
+fn begun(tables: &Tables) -> Epoch {
+    tables.shard(S1).unwrap().begun.unwrap().epoch
+}
+
+fn founded() -> LeaderHarness {
+    let mut harness = LeaderHarness::new();
+    let cluster = ClusterId(7);
+    harness.apply(Command::Found { cluster });
+    harness
+}
+
+/// Somebody ran the command twice at the site of n1, whose primary then wrote in the epoch `theirs`.
+#[test]
+fn a_later_recovery_gives_no_epoch_that_two_earlier_ones_led_to() {
+    let mut harness = founded();
+    let once = recovered_at(1, &harness.tables, NOW);
+    let twice = recovered_at(1, &once, NOW + 60_000);
+    let theirs = begun(&twice);
+    assert!(theirs.0 >= begun(&once).0 + 60);
+
+    harness.tables = recovered_at(2, &harness.tables, NOW + 3_600_000);
+    assert!(harness.tables.version() > twice.version());
+    harness.controller = Controller::new(ControlSettings::default());
+    harness.register(2);
+    harness.lead();
+    harness.pass(100, &[2]);
+    harness.seal(2, S1, LAST);
+    harness.pass(2_000, &[2]);
+    let ours = harness.entry(S1).epoch;
+    assert_eq!((harness.primary(S1), harness.entry(S1).begun), (2, None));
+
+    harness.register(1);
+    harness.report(1, S1, theirs, theirs, 0);
+    if harness.entry(S1).begun.is_some() {
+        harness.seal(2, S1, LogPosition::new(ours.0, 10));
+        harness.pass(2_000, &[1, 2]);
+    }
+    assert_ne!(harness.entry(S1).epoch, theirs, "it has two primaries");
+    assert!(ours.0 > theirs.0 + 3_000, "{ours} after {theirs}");
+}
+
+#[test]
+fn a_recovery_whose_clock_is_behind_goes_on_far_above_the_one_before() {
+    let once = recovered_at(1, &founded().tables, NOW);
+    let twice = recovered_at(1, &once, NOW - 3_600_000);
+    assert!(begun(&twice).0 > begun(&once).0 + 1_000_000);
+}
