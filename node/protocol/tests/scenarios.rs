@@ -37,7 +37,7 @@
 //! | `settle` | disks and network do all that is left to do |
 //! | `time 100`, `tick n1` | 100 ms pass; n1 (without a name everybody) looks at its clock |
 //! | `crash n1 keep=1`, `start n1` | the process dies with one unsynced batch on the disk; it starts again |
-//! | `lose n2 x`, `alter n2 x`, `garble n2 x` | on the disk of n2 the object x is gone, has another value, cannot be read. `garble n2 1.4`: nor can the record 1.4 |
+//! | `lose n2 x`, `alter n2 x`, `garble n2 x` | on the disk of n2 the object x is gone, has another value, cannot be read. `garble n2 1.4`: nor can the record 1.4; with `staged=1` that of a delta or a full copy |
 //! | `again n2` | the process opens a broken copy again |
 //! | `room short left=90000 n1` | less than the reserve is free, and what frees room may write so many bytes. Also `tight`, `enough` |
 //! | `scrub n1 after=x bytes=100 within=1000` | the primary compares a page of its objects |
@@ -172,6 +172,7 @@ stories! {
     a_delta_takes_back_what_was_not_committed
     a_delta_is_interrupted_and_resumed
     a_delta_leaves_a_candidate
+    a_delta_that_cannot_be_read_changes_nothing
     a_delta_waits_for_the_slowest
     a_copy_can_undo_the_records_that_came_with_a_delta
     a_delta_over_a_damaged_copy_becomes_a_full_copy

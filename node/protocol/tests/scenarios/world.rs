@@ -375,6 +375,7 @@ impl World {
         let key = Bytes::copy_from_slice(words.next("a key")?.as_bytes());
         let machine = self.machine_mut(node)?;
         let generation = machine.generation()?;
+        let generation = generation + words.number_option("staged")?.unwrap_or(0);
         let part = match pair(&String::from_utf8_lossy(&key)) {
             Ok(record) => Part::Record(generation, record.version),
             Err(_) => Part::Object(generation, key.clone()),

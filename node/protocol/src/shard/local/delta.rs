@@ -4,6 +4,9 @@
 //! A staged delta holds only what it speaks of; everything else is as in the live generation, which stays as it is until the
 //! switch. The log then begins with the records that came after the delta: what lies before them cannot be undone here, as after a full
 //! copy.
+//!
+//! Where something of it cannot be read, the copy goes on with a full copy, and is not opened again. So the switch reads everything before it
+//! changes what is known of the live contents: else their log would begin after records that their objects lack.
 
 use super::copy::LocalCopy;
 use super::generation::GenerationState;
@@ -201,14 +204,7 @@ impl LocalCopy {
             generation,
             upto: old_end,
         });
-        self.meta.live = Contents {
-            generation,
-            base,
-            base_checksum,
-            epoch_starts: staging.contents.epoch_starts,
-            applied: state.applied,
-        };
-        changes.push(self.put_meta());
+        let mut log = Vec::new();
         let mut from = base.version.next();
         while from <= state.position.version {
             let records = context
@@ -220,8 +216,17 @@ impl LocalCopy {
             };
             from = last.pair.version.next();
             let append = |record| StoreChange::AppendRecord { generation, record };
-            changes.extend(records.into_iter().map(append));
+            log.extend(records.into_iter().map(append));
         }
+        self.meta.live = Contents {
+            generation,
+            base,
+            base_checksum,
+            epoch_starts: staging.contents.epoch_starts,
+            applied: state.applied,
+        };
+        changes.push(self.put_meta());
+        changes.extend(log);
         changes.push(StoreChange::DropGeneration { generation: staged });
         self.live = state;
         self.batches.next_switches();
