@@ -86,6 +86,7 @@ stories! {
     a_copy_puts_what_it_lost
     a_conflict_that_is_cut_off_comes_back_as_it_is
     a_copy_that_comes_back_is_not_taken_for_itself
+    a_copy_that_may_yet_be_deleted_is_not_complete
     a_copy_that_is_deleted_begins_with_nothing
     a_copy_that_was_left_out_for_a_while_subscribes_again
     a_copy_with_orphans_that_never_comes_back

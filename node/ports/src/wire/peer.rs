@@ -3,7 +3,9 @@
 use super::ids::{log_position, request_id, to_log_position};
 use super::records::{self, decode_object, encode_object};
 use bytes::Bytes;
-use understudy_proto::{ClientId, CopyId, Epoch, LogPosition, RequestId, Sequence, ShardId, v1};
+use understudy_proto::{
+    ClientId, CopyId, Epoch, LogPosition, RequestId, Revision, Sequence, ShardId, v1,
+};
 use understudy_protocol::codec::Malformed;
 use understudy_protocol::dedup::DedupEntry;
 use understudy_protocol::object::Object;
@@ -68,6 +70,7 @@ pub fn encode(shard: ShardId, message: Message) -> v1::PeerMessage {
                 sent_us: answer.sent.0,
                 lease_us: answer.lease.0,
             }),
+            row_revision: m.row.map_or(0, |revision| revision.0),
         }),
         Message::CopyChunk(m) => Kind::Chunk(encode_chunk(m)),
         Message::Pulse(m) => Kind::Pulse(v1::Pulse {
@@ -232,6 +235,7 @@ pub fn decode(from: CopyId, message: v1::PeerMessage) -> Result<(ShardId, Messag
                 sent: Instant(answer.sent_us),
                 lease: decode_lease(answer.lease_us),
             }),
+            row: (m.row_revision > 0).then_some(Revision(m.row_revision)),
         }),
         Kind::Chunk(m) => Message::CopyChunk(decode_chunk(m)?),
         Kind::Pulse(m) => Message::Pulse(Pulse {

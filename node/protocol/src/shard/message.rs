@@ -11,7 +11,7 @@ use crate::record::sent::SentRecord;
 use crate::store::{CopyProgress, Orphan};
 use crate::time::{Duration, Instant};
 use bytes::Bytes;
-use understudy_proto::{CopyId, Epoch, LogPosition, RequestId};
+use understudy_proto::{CopyId, Epoch, LogPosition, RequestId, Revision};
 
 /// A message about one shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -113,6 +113,8 @@ pub struct Ack {
     pub sent: Instant,
     /// The newest beacon that it answers with this, if it answers one.
     pub beacon: Option<BeaconAnswer>,
+    /// The revision of the row that the copy goes by. `None`: it acknowledges nothing, or is of a release that does not tell.
+    pub row: Option<Revision>,
 }
 
 /// The stream of an acknowledgement that acknowledges nothing and only answers a beacon.

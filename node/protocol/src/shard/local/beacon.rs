@@ -45,6 +45,7 @@ impl LocalCopy {
             position: LogPosition::ZERO,
             sent: context.now,
             beacon,
+            row: None,
         };
         out.push(Effect::Send {
             to,

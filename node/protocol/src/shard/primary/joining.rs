@@ -7,6 +7,10 @@
 //! A copy is complete when it has everything that the primary had on disk three pulses ago. Its log also has to go back to the end of every
 //! other secondary's log, because a failover could make it undo records from there on. If another secondary is further behind and makes no
 //! progress, that one becomes a joining copy.
+//!
+//! It has to say so by this row, or a newer one. An earlier row may have left it out, and neither the copy nor the primary need have heard of
+//! that row. The managers may then have let the copy be deleted, and that word, or an acknowledgement from before, may still be under way. A
+//! copy that knows this row obeys no older word, and a newer one comes only after a newer row, upon which the managers refuse the question.
 
 use super::tracker::{RECENT_INTERVALS, Tracker};
 use crate::shard::effect::{Ask, Context, Effect};
@@ -64,6 +68,7 @@ impl Joining {
         for copy in row.joining.iter().copied() {
             if managers_answer
                 && !row.leaving.contains(&copy)
+                && !tracker.has_older_row(local, copy)
                 && self.is_near(local, tracker, copy)
                 && all_can_undo(local, now, copy, tracker)
             {

@@ -14,7 +14,7 @@ use crate::shard::local::LocalCopy;
 use crate::shard::message::{Ack, Subscribe};
 use crate::time::{Duration, Instant};
 use std::collections::BTreeMap;
-use understudy_proto::{CopyId, LogPosition};
+use understudy_proto::{CopyId, LogPosition, Revision};
 
 /// Who did not go on for so many intervals is stuck.
 const STUCK_INTERVALS: u64 = 10;
@@ -35,6 +35,8 @@ pub struct Tracker {
 struct Progress {
     /// On its disk, as it acknowledged on its newest stream.
     durable: LogPosition,
+    /// The newest row by which it acknowledged on that stream, if it told.
+    row: Option<Revision>,
     /// The most that it ever acknowledged in this epoch.
     furthest: LogPosition,
     /// It ever acknowledged something in this epoch, if only that it has nothing. Before that it may have a tail to undo.
@@ -99,6 +101,7 @@ impl Tracker {
         let stages = subscribe.copying.is_some() || feed == Feed::Chunks;
         let progress = self.copies.entry(subscribe.copy).or_default();
         progress.subscribed = true;
+        progress.row = None;
         // Its position may still be on its way to its disk; it acknowledges as soon as it knows its branch.
         progress.durable = LogPosition::ZERO;
         // Of a delta the log is needed from its beginning.
@@ -137,6 +140,7 @@ impl Tracker {
             progress.stands_since = None;
         }
         progress.acknowledged = true;
+        progress.row = progress.row.max(ack.row);
         (progress.durable, progress.staged) = (ack.position, None);
         progress.begins_anew = false;
         progress.furthest = progress.furthest.max(ack.position);
@@ -195,6 +199,12 @@ impl Tracker {
         self.copies
             .get(&copy)
             .map_or(LogPosition::ZERO, |progress| progress.durable)
+    }
+
+    /// Whether it acknowledged by an older row than the one here. Then it may be deleted, or have been, with all that it acknowledged.
+    pub fn has_older_row(&self, local: &LocalCopy, copy: CopyId) -> bool {
+        let row = self.copies.get(&copy).and_then(|progress| progress.row);
+        row.is_some_and(|revision| revision < local.row().revision)
     }
 
     /// The copies that may be promoted when this primary is gone.

@@ -209,6 +209,7 @@ impl Subscription {
             position,
             sent: context.now,
             beacon,
+            row: Some(local.row().revision),
         };
         out.push(Effect::Send {
             to: self.primary,
