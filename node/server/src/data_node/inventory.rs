@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use understudy_proto::{ClusterId, NodeId, ProcessId, Revision, StoreId};
 use understudy_protocol::control::message;
+use understudy_protocol::record::expiry::{ShardState, shard_state_id};
 use understudy_protocol::store::{StoreError, Stored};
 use understudy_protocol::tables::Registration;
 use understudy_protocol::tables::recovery::{HeldCopy, Inventory, KnownTables, Led};
@@ -44,11 +45,18 @@ impl Holder {
     pub fn inventory(&self) -> Result<Inventory, StoreError> {
         let mut copies = Vec::new();
         let mut newest_client_ms = 0;
+        let mut forgot_by = Revision::ZERO;
         for shard in self.database.shards()? {
             let saved = self.database.open_shard(shard)?;
             let generation = saved.meta.live.generation;
             let newest = self.database.newest_client(shard, generation)?;
             newest_client_ms = newest_client_ms.max(newest.map_or(0, |client| client.unix_ms()));
+            match self.database.dedup(shard, generation, shard_state_id()) {
+                Ok(Some(state)) => forgot_by = forgot_by.max(ShardState::of(&state).sessions),
+                // A copy that cannot read it runs no new request.
+                Ok(None) | Err(StoreError::Corrupt(_)) => {}
+                Err(error) => return Err(error),
+            }
             copies.push(HeldCopy::of(shard, &saved));
         }
         // After the copies: nothing that they show came from newer tables than those that are told.
@@ -62,6 +70,7 @@ impl Holder {
             registration: self.registration.clone(),
             copies,
             newest_client_ms,
+            forgot_by,
             follows: followed.is_some(),
             tables: followed.or_else(|| self.remembered.clone()),
             feature_level: self.database.feature_level(),

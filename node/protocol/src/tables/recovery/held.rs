@@ -25,6 +25,8 @@ pub struct Inventory {
     pub copies: Vec<HeldCopy>,
     /// The time in the newest client id that wrote anything here.
     pub newest_client_ms: u64,
+    /// The newest tables by which a copy here found that a session had ended, and forgot its requests.
+    pub forgot_by: Revision,
     pub tables: Option<KnownTables>,
     /// The process follows these tables; otherwise an earlier one did.
     pub follows: bool,

@@ -5,6 +5,7 @@
 //! did not answer; and a shard whose primary does not run goes through a failover (`rows`). Relied upon: no process of a store
 //! that did not answer acts any more, which a person says.
 
+mod clients;
 mod epochs;
 mod held;
 mod left_out;
@@ -20,13 +21,10 @@ pub use version::{Led, RECOVERY, Seen, SeenTables, TablesVersion, Terms, recover
 
 use super::invariants::faults;
 use super::membership::{LaunchId, NodeRow, NodeState, Registration};
-use super::sessions::{Session, SessionState};
 use super::state::Tables;
 use crate::features::{Feature, FeatureLevel};
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::ids::{
-    ClientId, CopyId, Epoch, Incarnation, NamespaceId, NodeId, Revision, ShardId,
-};
+use understudy_proto::ids::{CopyId, Epoch, Incarnation, NamespaceId, NodeId, Revision, ShardId};
 
 /// Revisions that the lost managers may have given beyond all that anybody remembers: a thousand a second for eleven days.
 pub(super) const REVISIONS: u64 = 1_000_000_000;
@@ -158,6 +156,7 @@ pub fn recover(
     found.recovery = tables.next_recovery(inventories, now_ms);
     tables.take_in_nodes(&mut found, &mut report);
     tables.take_stores_back(&found, folder.revision);
+    tables.end_forgotten_sessions(inventories, now_ms);
     tables.revision = Revision(tables.newest_revision(inventories).0 + REVISIONS);
     report.new_revision = tables.revision;
     tables.recover_rows(&found, &mut report);
@@ -183,8 +182,9 @@ pub fn recover(
 impl Tables {
     fn newest_revision(&self, inventories: &[Inventory]) -> Revision {
         let told = inventories.iter().filter_map(|found| found.tables.as_ref());
-        let newest = told.map(|known| known.revision).max();
-        self.revision.max(newest.unwrap_or_default())
+        let told = told.map(|known| known.revision);
+        let noted = inventories.iter().map(|found| found.forgot_by);
+        told.chain(noted).fold(self.revision, Revision::max)
     }
 
     /// What a node followed is what the managers agreed on, and whole as of its revision.
@@ -228,32 +228,6 @@ impl Tables {
         }
         self.settings.feature_level = level;
         Ok(())
-    }
-
-    fn take_over_sessions(&mut self, known: &KnownTables) {
-        let clock = self.sessions.clock_ms;
-        let open: BTreeMap<ClientId, bool> = known.sessions.iter().copied().collect();
-        for (client, row) in &mut self.sessions.rows {
-            // What later tables do not have any more ended, and was forgotten since.
-            if !open.get(client).copied().unwrap_or(false) {
-                row.state = SessionState::Closed;
-            }
-        }
-        let mut owners: BTreeMap<ClientId, Box<str>> = known.owners.iter().cloned().collect();
-        for (client, open) in open {
-            self.sessions.rows.entry(client).or_insert(Session {
-                state: match open {
-                    true => SessionState::Open,
-                    false => SessionState::Closed,
-                },
-                revision: known.revision,
-                registered_ms: clock,
-                active_ms: clock,
-                owner: owners.remove(&client),
-            });
-        }
-        let floor = &mut self.sessions.floor_ms;
-        *floor = known.registration_floor_ms.max(*floor);
     }
 
     /// Every node as its store says it is, and whoever joined since.
@@ -356,15 +330,6 @@ impl Tables {
         }
         let made_since = report.unknown.len() as u64;
         naming.last_namespace = NamespaceId(last.0 + made_since + found.apart());
-    }
-
-    /// A client that wrote and is not in the tables may have ended since: its id is never registered again.
-    fn raise_floor(&mut self, inventories: &[Inventory]) {
-        let newest = inventories.iter().map(|found| found.newest_client_ms).max();
-        let sessions = &mut self.sessions;
-        sessions.floor_ms = sessions.floor_ms.max(newest.unwrap_or_default());
-        // Clients whose id is refused make the next one by this clock.
-        sessions.clock_ms = sessions.clock_ms.max(sessions.floor_ms + 1);
     }
 
     /// Whoever followed the lost managers reads everything anew.
