@@ -22,8 +22,8 @@
 //! 5. A promotion takes a sealed candidate, and makes the sealed members the new set. They promised the new epoch, so the old primary
 //!    commits nothing beyond what they have; and nothing of an earlier epoch is committed anew but together with the new epoch start.
 //! 6. A candidate gives up nothing that was committed. It undoes only what its primary lacks. A full copy takes the place of its contents
-//!    only when the new log has the primary's epoch start, and what the primary had committed when it read the last chunk. Meanwhile the
-//!    copy acknowledges nothing, so nothing more is committed while it is a candidate.
+//!    only when the new log ends at no lower position than the old one. Both what was committed and the new log are beginnings of the
+//!    primary's log, so the new log has all of it that the old one had.
 
 use super::i5_fold::fold;
 use super::{Branches, Checked, CopyShadow, Row, Violation};

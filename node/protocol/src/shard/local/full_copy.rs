@@ -93,9 +93,9 @@ impl LocalCopy {
         if staging.progress != CopyProgress::Records || reached < staging.consistent_at {
             return Vec::new();
         }
-        // in_sync: the old contents may be a candidate's, and have more that was committed than a new primary knows of. All of that lies before
-        // its epoch start.
-        if state.applied.is_some() && state.position.epoch < self.meta.promise {
+        // The old contents may be a candidate's, and have acknowledged writes that the chunks lack: these came late, or a new primary does not
+        // know yet what was committed. Its log goes further, if only by its epoch start.
+        if state.position < self.live.position {
             return Vec::new();
         }
         let old = self.meta.live.generation;
