@@ -4,6 +4,9 @@
 //! still wait in a queue or on the network, longer than any clock tells. So the shard's primary first records an outcome under
 //! that id, as of a precondition that does not hold. It is a record like any other: copies of every version know it, failovers
 //! keep it, and an attempt that comes later meets it.
+//!
+//! Nobody is told that the request never runs before every copy that may be promoted has that record: neither who asked, nor who sent
+//! an attempt. Until then a failover may cut the record off, and another attempt may run.
 
 use crate::dedup::DedupEntry;
 use crate::outcome::Outcome;

@@ -199,6 +199,7 @@ stories! {
     a_request_is_worked_out_by_its_primary
     a_request_that_changes_nothing_leaves_no_record
     what_nobody_has_never_runs
+    an_attempt_hears_never_only_when_every_candidate_knows
     an_update_waits_for_consent
     consent_outlives_its_primary
     who_is_silent_is_asked_no_more

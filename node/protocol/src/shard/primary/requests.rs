@@ -28,9 +28,13 @@ impl Primary {
             return Ok(());
         };
         let reply_to = ReplyTo::of(&write);
-        let (log, expiry) = (&mut self.log, &mut self.expiry);
-        let distribution = &mut self.distribution;
-        let run = write::run(local, context, log, expiry, distribution, write, out)?;
+        let parts = write::Parts {
+            log: &mut self.log,
+            expiry: &mut self.expiry,
+            distribution: &mut self.distribution,
+            tracker: &self.tracker,
+        };
+        let run = write::run(local, context, parts, write, out)?;
         let Some(run) = run else {
             // It may have been opened.
             return match self.distribution.has_open() {

@@ -5,6 +5,7 @@ use super::compute::{Worked, compute};
 use super::dedup_expiry::DedupExpiry;
 use super::distribution::{Distribution, Opening};
 use super::log::Log;
+use super::tracker::Tracker;
 use crate::computed::outcome_of;
 use crate::dedup::DedupEntry;
 use crate::evaluate::{perform, perform_computed};
@@ -28,18 +29,24 @@ pub fn refuse(caller: Caller, failure: Failure, out: &mut Vec<Effect>) {
     });
 }
 
+/// The parts of a primary that a write concerns.
+pub struct Parts<'a> {
+    pub log: &'a mut Log,
+    pub expiry: &'a mut DedupExpiry,
+    pub distribution: &'a mut Distribution,
+    pub tracker: &'a Tracker,
+}
+
 /// Runs a request, unless it ran before. `None`: it was refused, or waits for consent.
 pub fn run(
     local: &mut LocalCopy,
     context: &Context<'_>,
-    log: &mut Log,
-    expiry: &mut DedupExpiry,
-    distribution: &mut Distribution,
+    parts: Parts<'_>,
     write: Write,
     out: &mut Vec<Effect>,
 ) -> Result<Option<LoggedAnswer>, StoreError> {
     let (caller, asks_consent) = (write.caller, write.consent.is_some());
-    match decide(local, context, log, expiry, distribution, write, out) {
+    match decide(local, context, parts, write, out) {
         Ok(Ok(answered)) => Ok(answered),
         Ok(Err(failure)) => {
             refuse(caller, failure, out);
@@ -60,16 +67,20 @@ pub fn run(
 fn decide(
     local: &mut LocalCopy,
     context: &Context<'_>,
-    log: &mut Log,
-    expiry: &mut DedupExpiry,
-    distribution: &mut Distribution,
+    parts: Parts<'_>,
     mut write: Write,
     out: &mut Vec<Effect>,
 ) -> Result<Result<Option<LoggedAnswer>, Failure>, StoreError> {
+    let Parts {
+        log,
+        expiry,
+        distribution,
+        tracker,
+    } = parts;
     let request = &write.request;
     let known = expiry.entry(local, context, request.id)?;
     let answered = match known {
-        Some((batch, entry)) => earlier(local, context, request, batch, entry)?,
+        Some((batch, entry)) => earlier(local, context, tracker, request, batch, entry)?,
         None => match distribution.join(&write) {
             Some(Ok(())) => return Ok(Ok(None)),
             Some(Err(failure)) => Err(failure),
@@ -143,11 +154,18 @@ fn nothing_changes(local: &LocalCopy, id: RequestId, worked: Worked) -> LoggedAn
 fn earlier(
     local: &LocalCopy,
     context: &Context<'_>,
+    tracker: &Tracker,
     request: &Request,
     batch: u64,
     entry: DedupEntry,
 ) -> Result<Result<LoggedAnswer, Failure>, StoreError> {
     if entry.fingerprint != request.fingerprint {
+        let lasts = local.is_settled(batch, entry.pair)
+            && (local.is_in_sync() || tracker.is_at_all_candidates(local, entry.pair));
+        if is_fenced(&entry) && !lasts {
+            let why = "somebody asked what became of this request, and not every copy knows yet that it is not to run; ask again";
+            return Ok(Err(Failure::no(Reason::Starting, why)));
+        }
         let why = match is_fenced(&entry) {
             true => {
                 "somebody asked what became of this request when nobody had it, so it never runs; send it under a new id"
