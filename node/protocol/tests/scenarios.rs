@@ -174,6 +174,7 @@ stories! {
     a_delta_takes_back_what_was_not_committed
     a_delta_is_interrupted_and_resumed
     a_delta_leaves_a_candidate
+    without_managers_a_secondary_waits_for_no_delta
     a_delta_that_cannot_be_read_changes_nothing
     a_delta_waits_for_the_slowest
     a_copy_can_undo_the_records_that_came_with_a_delta

@@ -536,6 +536,10 @@ fn may_leave(local: &LocalCopy, context: &Context<'_>, tracker: &Tracker, copy: 
     if row.joining.contains(&copy) {
         return true;
     }
+    // It would wait for the managers in vain, with ever more that it lacks. And a node that stops waits for it only for a moment.
+    if !context.lease.holds(local.shard(), row.epoch, context.now) || context.lease.retired() {
+        return false;
+    }
     let near = |other: &CopyId| {
         tracker.goes_on(local, *other, context.now)
             && !is_far_behind(local, tracker.durable(*other), *other)
