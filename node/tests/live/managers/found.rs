@@ -84,7 +84,9 @@ async fn everybody_finds_the_managers_after_all_were_replaced_also_who_was_away(
     managers.remove_manager(1).await.unwrap();
     cluster.kill("manager-1").await.unwrap();
 
-    kill_process(away, Signal::CONT).unwrap();
+    // On a busy machine the agent may have started it anew meanwhile, because it hung.
+    let resumed = kill_process(away, Signal::CONT);
+    assert!(matches!(resumed, Ok(()) | Err(rustix::io::Errno::SRCH)));
     let up = || async {
         let nodes = client.cluster().nodes().await;
         nodes.is_ok_and(|all| all.nodes.iter().filter(|node| node.state == "up").count() == 2)
