@@ -71,6 +71,11 @@ const CAUGHT_BY: &[(Mutant, u64)] = &[
     (Mutant::ExitReportOfAnotherIncarnation, 86),
     (Mutant::DiscardInSilence, 76),
     (Mutant::OperationWhileRebuilding, 33),
+    (Mutant::JudgeMembersByOwnCommit, 314),
+    (Mutant::CountWhatIsStaged, 100),
+    (Mutant::PlaceOnLostStores, 68),
+    (Mutant::AnswerIsProgress, 69),
+    (Mutant::BelieveOldTables, 59),
 ];
 
 /// Runs seeds with a mistake in a process of its own: the exit status, and what the seed showed that ended it.

@@ -426,6 +426,7 @@ impl Simulation {
         self.env.network.heal();
         for host in &mut self.hosts {
             host.disk.slow_us = 0;
+            host.process.iter_mut().for_each(|process| process.heal());
         }
         self.nothing_is_slow_any_more();
         self.healed = true;

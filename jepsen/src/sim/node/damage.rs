@@ -40,6 +40,12 @@ impl Damage {
         *self.coming.entry(shard).or_default() += times;
     }
 
+    /// All faults end. A damaged primary goes on though reads fail, so it would never have broken often enough.
+    pub fn heal(&mut self) {
+        self.coming
+            .retain(|shard, _| !self.found.contains_key(shard));
+    }
+
     /// The copy's next primary finds that its log differs, and lets it take a full copy.
     pub fn let_differ(&mut self, shard: ShardId) {
         self.differing.insert(shard);

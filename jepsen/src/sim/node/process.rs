@@ -200,6 +200,12 @@ impl Process {
         }
     }
 
+    pub fn heal(&mut self) {
+        if let State::Running(running) = &mut self.state {
+            running.damage.heal();
+        }
+    }
+
     pub fn let_log_differ(&mut self, shard: ShardId) {
         if let State::Running(running) = &mut self.state {
             running.damage.let_differ(shard);
