@@ -1,7 +1,7 @@
 //! Locks and elections while others wait.
 
 use super::calls::Caller;
-use super::{PATIENCE, enable};
+use super::{PATIENCE, enable, native};
 use crate::nodes::run;
 use bytes::Bytes;
 use std::time::Duration;
@@ -114,6 +114,26 @@ async fn an_observer_hears_what_each_leader_proclaims_and_nothing_of_those_who_w
         client.resign(ResignRequest { leader }).await.unwrap();
         second.await.unwrap().unwrap();
         assert_eq!(next().await, "two");
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn whoever_is_refused_a_lock_has_left_the_queue_by_then() {
+    let folder = tempfile::tempdir().unwrap();
+    run(folder.path(), async |addresses, _| {
+        enable(&addresses[..]).await;
+        let mut caller = Caller::new(&addresses[1..]);
+        caller.call("grant 1 600").await;
+        // One can enter this queue, but not read it.
+        let client = native(&addresses[..]).await;
+        client.namespace("etcd").add("l/x", "", 1).await.unwrap();
+        for _ in 0..20 {
+            let refused = lock(&mut caller, 1).await.unwrap().unwrap_err();
+            assert!(refused.message().contains("a counter"), "{refused}");
+            let own = caller.call("get l/1 only=count").await;
+            assert!(own.ends_with(" of 0"), "{own}");
+        }
     })
     .await;
 }

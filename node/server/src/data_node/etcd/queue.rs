@@ -131,11 +131,18 @@ impl EtcdServer {
                 turn = server.until_first(&asker, &name, &place) => turn,
                 () = tell.closed() => Err(Status::cancelled("the caller went")),
             };
-            let is_first = turn.is_ok();
-            let is_told = tell.send(turn).is_ok();
-            if is_new && !(is_first && is_told) {
-                // If this fails, the key goes with its lease.
-                let _ = server.transaction(&asker, place.delete()).await;
+            let leave = || async {
+                if is_new {
+                    // If this fails, the key goes with its lease.
+                    let _ = server.transaction(&asker, place.delete()).await;
+                }
+            };
+            if turn.is_err() {
+                // Before he hears of it: if he asked again at once, he could get the turn with the key that is being deleted.
+                leave().await;
+            }
+            if let Err(Ok(_)) = tell.send(turn) {
+                leave().await;
             }
         });
         let turn = told.await;
