@@ -180,3 +180,23 @@ async fn a_lease_that_nobody_renews_takes_its_keys_with_it() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_progress_is_told_that_lies_before_the_beginning_of_a_watch() {
+    let folder = tempfile::tempdir().unwrap();
+    run(folder.path(), async |addresses, _| {
+        enable(&addresses[..]).await;
+        let later = pb::WatchCreateRequest {
+            start_revision: 1_000_000,
+            ..everything()
+        };
+        let (mut watcher, _) = Watcher::begin(Caller::new(&addresses[1..]).next(), later).await;
+        let progress = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
+        watcher.ask(progress).await;
+        let cancel = pb::WatchCancelRequest { watch_id: 0 };
+        watcher.ask(RequestUnion::CancelRequest(cancel)).await;
+        let told = watcher.next().await;
+        assert!(told.canceled, "{told:?}");
+    })
+    .await;
+}

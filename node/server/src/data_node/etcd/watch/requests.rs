@@ -156,9 +156,13 @@ impl WatchStream {
                 return Ok(());
             }
             if self.at >= newest || Instant::now() >= until {
-                return self.send(self.answer(NO_WATCH)).await;
+                break;
             }
             sleep(PROGRESS_LOOK).await;
+        }
+        match self.watches.values().all(|watch| watch.has_begun(self.at)) {
+            true => self.send(self.answer(NO_WATCH)).await,
+            false => Ok(()),
         }
     }
 

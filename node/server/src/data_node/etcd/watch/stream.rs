@@ -127,11 +127,10 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Not to a watch that begins later: its client would go on from here after a break.
     async fn tell_progress(&mut self) -> Step {
         self.tell_news().await?;
         for watch in self.watches.values() {
-            if watch.wants_progress && watch.from <= self.at.version.0 as i64 + 1 {
+            if watch.wants_progress && watch.has_begun(self.at) {
                 self.send(self.answer(watch.id)).await?;
             }
         }

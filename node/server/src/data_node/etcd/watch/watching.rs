@@ -7,6 +7,7 @@ use understudy_etcd::messages::etcdserverpb::WatchCreateRequest;
 use understudy_etcd::messages::etcdserverpb::watch_create_request::FilterType;
 use understudy_etcd::messages::mvccpb::Event;
 use understudy_etcd::messages::mvccpb::event::EventType;
+use understudy_proto::LogPosition;
 
 /// Of the events in one answer, where the client takes them in parts.
 const FRAGMENT_BYTES: usize = 1024 * 1024;
@@ -41,6 +42,11 @@ impl Watching {
             wants_previous: asked.prev_kv,
             takes_parts: asked.fragment,
         }
+    }
+
+    /// Whether it may be told of progress up to there. Its client goes on behind that after a break, so it must not begin later.
+    pub fn has_begun(&self, at: LogPosition) -> bool {
+        self.from <= at.version.0 as i64 + 1
     }
 
     /// The events of whole revisions as it gets them: in no answer, in one, or in several where that is allowed.
