@@ -85,3 +85,38 @@ async fn a_token_counts_at_every_node_and_little_is_done_without_one() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_grant_that_was_refused_leaves_nothing_and_takes_nothing() {
+    let folder = tempfile::tempdir().unwrap();
+    run(folder.path(), async |addresses, _| {
+        enable(&addresses[..]).await;
+        let (mut caller, mut poster) = (Caller::new(&addresses[1..]), Poster::new(&addresses[1..]));
+        for call in [
+            r#"auth/user/add {"name":"root","password":"r"}"#,
+            r#"auth/user/grant {"user":"root","role":"root"}"#,
+            "auth/enable {}",
+        ] {
+            assert_eq!(poster.call(call).await, "{}");
+        }
+        assert!(caller.call("grant 1 1000000").await.starts_with("refused"));
+        let (name, password) = ("root".to_string(), "r".to_string());
+        let mut client = AuthClient::new(caller.next());
+        let token = client.authenticate(pb::AuthenticateRequest { name, password });
+        let token = token.await.unwrap().into_inner().token;
+        let mut disable = Request::new(pb::AuthDisableRequest {});
+        disable
+            .metadata_mut()
+            .insert("token", token.parse().unwrap());
+        client.auth_disable(disable).await.unwrap();
+
+        assert_eq!(caller.call("grant 1 3").await, "lease 1 for 3 s");
+        // It is there already, and has to end all the same.
+        caller.call("grant 1 3").await;
+        super::until("the lease ends", async || {
+            (caller.call("leases").await == "[]").then_some(())
+        })
+        .await;
+    })
+    .await;
+}

@@ -34,6 +34,22 @@ struct Lease {
     lives: Length,
     until: Instant,
     ending: bool,
+    /// When it came into the table: one that has its id later is another.
+    since: Instant,
+    /// Grants of it that were not refused, and each time that it was found in the shard. Without any there is no such lease.
+    grounds: u64,
+}
+
+impl Lease {
+    fn new(lives: Length, now: Instant) -> Lease {
+        Lease {
+            lives,
+            until: now + lives,
+            ending: false,
+            since: now,
+            grounds: 0,
+        }
+    }
 }
 
 /// What a request to the primary here is about, noted before it runs.
@@ -43,7 +59,10 @@ pub enum Noted {
     Renewed {
         is_over: bool,
     },
-    Granted,
+    Granted {
+        id: i64,
+        since: Instant,
+    },
     Asked(i64),
     Revoked(i64),
 }
@@ -63,13 +82,12 @@ impl Leases {
         match Command::decode(call.input.clone()).ok()?.kind? {
             Kind::Grant(asked) => {
                 let lives = seconds(ttl_within_bounds(asked.ttl).ok()?);
-                // If it comes to nothing, its end finds no lease. One that is there already keeps its time.
-                table.leases.entry(asked.id).or_insert(Lease {
-                    lives,
-                    until: now + lives,
-                    ending: false,
-                });
-                Some(Noted::Granted)
+                // If it gets no answer and comes to nothing, its end finds no lease. One that is there already keeps its time.
+                let id = asked.id;
+                let lease = table.leases.entry(id).or_insert(Lease::new(lives, now));
+                lease.grounds += 1;
+                let since = lease.since;
+                Some(Noted::Granted { id, since })
             }
             Kind::KeepAlive(asked) => {
                 let lease = table.leases.get_mut(&asked.id);
@@ -101,8 +119,19 @@ impl Leases {
                 told.ttl = 0;
                 Answered::KeepAlive(told)
             }
-            // A grant of that id may have been noted before that was refused, with a shorter time.
-            (Noted::Granted, Answered::Grant(told)) => {
+            // Else whoever is no user could fill the table, and give a later lease of that id his time.
+            (Noted::Granted { id, since }, Answered::Refusal(_)) => {
+                let leases = &mut self.0.lock().leases;
+                if let Some(lease) = leases.get_mut(id).filter(|lease| lease.since == *since) {
+                    lease.grounds = lease.grounds.saturating_sub(1);
+                    if lease.grounds == 0 {
+                        leases.remove(id);
+                    }
+                }
+                return;
+            }
+            // A grant of that id may have been noted before that came to nothing, with a shorter time.
+            (Noted::Granted { .. }, Answered::Grant(told)) => {
                 if let Some(lease) = self.0.lock().leases.get_mut(&told.id) {
                     lease.lives = seconds(told.ttl);
                     lease.until = lease.until.max(now + lease.lives);
@@ -147,14 +176,10 @@ impl Leases {
         table.epoch = Some(epoch);
         for (id, ttl) in found {
             let lives = seconds(ttl);
-            let until = now + lives;
-            let lease = table.leases.entry(id).or_insert(Lease {
-                lives,
-                until,
-                ending: false,
-            });
+            let lease = table.leases.entry(id).or_insert(Lease::new(lives, now));
+            lease.grounds += 1;
             (lease.lives, lease.ending) = (lives, false);
-            lease.until = lease.until.max(until);
+            lease.until = lease.until.max(now + lives);
         }
     }
 
