@@ -11,6 +11,7 @@ use crate::namespace::{Keys, attached_keys};
 use crate::refusal::{self, Stop};
 use crate::state::Working;
 use bytes::Bytes;
+use std::collections::BTreeSet;
 
 /// Who asks, if he may.
 pub fn check(state: &mut Working<'_>, shown: &Shown, asked: &Kind) -> Result<Caller, Stop> {
@@ -34,11 +35,12 @@ fn needs_nobody(asked: &Kind) -> bool {
 }
 
 fn may(state: &mut Working<'_>, user: &Limited, asked: &Kind) -> Result<bool, Stop> {
-    Ok(match asked {
+    let mut leases = BTreeSet::new();
+    let may = match asked {
         Kind::Range(asked) => may_read(user, &asked.key, &asked.range_end),
-        Kind::Put(asked) => may_put(state, user, asked)?,
+        Kind::Put(asked) => may_put(user, asked, &mut leases),
         Kind::DeleteRange(asked) => may_delete(user, asked),
-        Kind::Txn(asked) => may_run(state, user, asked)?,
+        Kind::Txn(asked) => may_run(user, asked, &mut leases),
         Kind::Revoke(asked) => cover_lease(state, &user.writes, asked.id)?,
         Kind::TimeToLive(asked) => !asked.keys || cover_lease(state, &user.reads, asked.id)?,
         Kind::Grant(_) | Kind::Expire(_) | Kind::KeepAlive(_) => true,
@@ -52,19 +54,28 @@ fn may(state: &mut Working<'_>, user: &Limited, asked: &Kind) -> Result<bool, St
             }
             _ => false,
         },
-    })
+    };
+    // Each once, however many puts name it: its keys count towards what a request may look at.
+    for lease in leases {
+        if !may || !cover_lease(state, &user.writes, lease)? {
+            return Ok(false);
+        }
+    }
+    Ok(may)
 }
 
 fn may_read(user: &Limited, key: &Bytes, range_end: &Bytes) -> bool {
     user.reads.cover(&Keys::new(key, range_end))
 }
 
-/// Who adds a key to a lease keeps those from revoking it who may not write that key. So it has to be a lease that he may revoke.
-fn may_put(state: &mut Working<'_>, user: &Limited, asked: &PutRequest) -> Result<bool, Stop> {
+/// Who adds a key to a lease keeps those from revoking it who may not write that key. So it has to be a lease that he may revoke:
+/// it is noted in `leases` for that.
+fn may_put(user: &Limited, asked: &PutRequest, leases: &mut BTreeSet<i64>) -> bool {
     let key = Keys::new(&asked.key, &Bytes::new());
-    Ok(user.writes.cover(&key)
-        && (!asked.prev_kv || user.reads.cover(&key))
-        && (asked.lease == 0 || cover_lease(state, &user.writes, asked.lease)?))
+    if asked.lease != 0 {
+        leases.insert(asked.lease);
+    }
+    user.writes.cover(&key) && (!asked.prev_kv || user.reads.cover(&key))
 }
 
 fn may_delete(user: &Limited, asked: &DeleteRangeRequest) -> bool {
@@ -72,23 +83,23 @@ fn may_delete(user: &Limited, asked: &DeleteRangeRequest) -> bool {
     user.writes.cover(&keys) && (!asked.prev_kv || user.reads.cover(&keys))
 }
 
-fn may_run(state: &mut Working<'_>, user: &Limited, asked: &TxnRequest) -> Result<bool, Stop> {
+fn may_run(user: &Limited, asked: &TxnRequest, leases: &mut BTreeSet<i64>) -> bool {
     for op in asked.success.iter().chain(&asked.failure) {
         let may = match &op.request {
             Some(Request::RequestRange(asked)) => may_read(user, &asked.key, &asked.range_end),
-            Some(Request::RequestPut(asked)) => may_put(state, user, asked)?,
+            Some(Request::RequestPut(asked)) => may_put(user, asked, leases),
             Some(Request::RequestDeleteRange(asked)) => may_delete(user, asked),
-            Some(Request::RequestTxn(asked)) => may_run(state, user, asked)?,
+            Some(Request::RequestTxn(asked)) => may_run(user, asked, leases),
             None => true,
         };
         if !may {
-            return Ok(false);
+            return false;
         }
     }
-    Ok(asked
+    asked
         .compare
         .iter()
-        .all(|each| may_read(user, &each.key, &each.range_end)))
+        .all(|each| may_read(user, &each.key, &each.range_end))
 }
 
 /// Whether all keys of the lease are among these.

@@ -120,3 +120,45 @@ async fn a_grant_that_was_refused_leaves_nothing_and_takes_nothing() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_user_fills_a_lease_with_transactions_of_many_keys() {
+    let folder = tempfile::tempdir().unwrap();
+    run(folder.path(), async |addresses, _| {
+        enable(&addresses[..]).await;
+        let (mut caller, mut poster) = (Caller::new(&addresses[1..]), Poster::new(&addresses[1..]));
+        caller.call("grant 1 600").await;
+        for call in [
+            r#"auth/user/add {"name":"root","password":"r"}"#,
+            r#"auth/user/grant {"user":"root","role":"root"}"#,
+            r#"auth/role/add {"name":"writer"}"#,
+            r#"auth/role/grant {"name":"writer","perm":{"permType":"WRITE","key":<a>,"range_end":<b>}}"#,
+            r#"auth/user/add {"name":"ann","password":"a"}"#,
+            r#"auth/user/grant {"user":"ann","role":"writer"}"#,
+            "auth/enable {}",
+        ] {
+            assert_eq!(poster.call(call).await, "{}");
+        }
+        let (name, password) = ("ann".to_string(), "a".to_string());
+        let mut client = AuthClient::new(caller.next());
+        let token = client.authenticate(pb::AuthenticateRequest { name, password });
+        let token = token.await.unwrap().into_inner().token;
+        let put = |number| pb::RequestOp {
+            request: Some(pb::request_op::Request::RequestPut(pb::PutRequest {
+                key: format!("a{number}").into(),
+                lease: 1,
+                ..pb::PutRequest::default()
+            })),
+        };
+        // If the lease's keys were looked at for each put, that would be more than a request may.
+        for numbers in [0..128, 128..256] {
+            let mut asked = Request::new(pb::TxnRequest {
+                success: numbers.map(put).collect(),
+                ..pb::TxnRequest::default()
+            });
+            asked.metadata_mut().insert("token", token.parse().unwrap());
+            KvClient::new(caller.next()).txn(asked).await.unwrap();
+        }
+    })
+    .await;
+}
