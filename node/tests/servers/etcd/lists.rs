@@ -184,3 +184,20 @@ async fn a_range_may_be_larger_than_any_message_between_nodes() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_small_limit_is_enough_for_the_largest_values() {
+    let folder = tempfile::tempdir().unwrap();
+    run(folder.path(), async |addresses, _| {
+        enable(&addresses[..]).await;
+        let mut caller = Caller::new(&addresses[1..]);
+        // Together they are more than a range may have.
+        let value = "v".repeat(1_000_000);
+        for key in 10..80 {
+            caller.call(&format!("put a{key} {value}")).await;
+        }
+        let told = caller.call("get a b limit=2 only=keys").await;
+        assert!(told.contains("a11=") && told.contains(" of 70"), "{told}");
+    })
+    .await;
+}

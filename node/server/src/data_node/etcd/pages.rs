@@ -23,7 +23,8 @@ use understudy_proto::v1::follow_request::View;
 
 /// Keys and values of a range that is read at once; beyond it the caller has to ask for a smaller range, or with a limit.
 const RANGE_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Objects that are read beside those of a limit, at first: as many may have come since the wanted revision.
+/// Objects that are read beside those of a limit, at first: as many may have come since the wanted revision. Beside a small limit
+/// they are fewer, so that the largest values can be read with one.
 const BESIDE: usize = 100;
 
 /// The first objects of a range, each as it was at some moment since the reading began.
@@ -103,7 +104,7 @@ impl EtcdServer {
         limit: usize,
         past: &mut Past,
     ) -> Result<RangeResponse, Status> {
-        let mut objects = limit.saturating_add(BESIDE);
+        let mut objects = limit.saturating_add(BESIDE.min(limit));
         let found = loop {
             let read = self.scan_first(who, keys, objects).await?;
             self.take_back(who, past).await?;
