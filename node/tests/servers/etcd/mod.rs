@@ -172,3 +172,20 @@ async fn a_transaction_inside_another_has_the_operations_that_this_one_left() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_compacted_revision_counts_only_in_the_branch_that_is_chosen() {
+    let folder = tempfile::tempdir().unwrap();
+    run(folder.path(), async |addresses, _| {
+        enable(&addresses[..]).await;
+        let mut caller = Caller::new(&addresses[1..]);
+        for call in ["put a 1", "put a 2", "compact r2"] {
+            caller.call(call).await;
+        }
+        let told = caller.call("txn ? get a : get a at=r1").await;
+        assert!(told.contains("succeeded"), "{told}");
+        let told = caller.call("txn ? get a at=r1 : get a").await;
+        assert!(told.ends_with("has been compacted"), "{told}");
+    })
+    .await;
+}

@@ -66,6 +66,13 @@ impl EtcdServer {
                 Err(status) if status.message() == refusal::FUTURE_REVISION.text => {
                     range.revision = i64::MAX;
                 }
+                // The same where a client gave it up, which the primary knows. It does not know how far the log reaches.
+                Err(status) if status.message() == refusal::COMPACTED.text => {
+                    let head = self.head(&asker.who).await;
+                    if !head.is_ok_and(|head| range.revision < head.compacted) {
+                        return Err(status);
+                    }
+                }
                 Err(status) => return Err(status),
             }
             if bytes > OLDER_BYTES_MAX {
