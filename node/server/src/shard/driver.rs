@@ -539,7 +539,7 @@ impl Driver {
                     State::Full => control.set_condition(control::Condition::StoreUnwell),
                     State::Failed(failure) => {
                         if control.fail_store() {
-                            tracing::error!(%failure, "the store takes no more writes: until its restart this node is no primary, and only answers reads");
+                            tracing::error!(%failure, "the store takes no writes any more: until its restart this node is no primary, and only answers reads");
                         }
                     }
                 }
