@@ -8,7 +8,8 @@
 //! If a sound candidate stays out of the set, the primary does not reach it. Then copies that are damaged or still join count as well,
 //! for another primary would complete them. Else they do not: this one may be at it, and a failover would begin their full copies anew.
 //!
-//! Nobody can tell from here whether the others reach each other. So the wait doubles with each attempt.
+//! Nobody can tell from here whether the others reach each other. So the wait doubles with each attempt. Where a copy has to be
+//! completed first it doubles for much longer: two candidates that do not reach each other take turns, and one turn has to last a full copy.
 
 use super::leader::Leader;
 use super::turn::Turn;
@@ -18,6 +19,8 @@ use understudy_proto::ids::{CopyId, Epoch, ProcessId, ShardId};
 
 /// Doublings of the wait.
 const DOUBLINGS_MAX: u32 = 5;
+/// The same where the next primary would begin a full copy anew: at last about a day.
+const FULL_COPY_DOUBLINGS_MAX: u32 = 14;
 
 /// Of a shard whose row lets nothing commit.
 #[derive(Clone, Copy, Debug)]
@@ -49,7 +52,11 @@ impl Standstill {
     }
 
     fn is_over(&self, wait: Duration, now: Instant) -> bool {
-        now.since(self.since) >= wait.scale(1 << self.attempts.min(DOUBLINGS_MAX), 1)
+        self.has_lasted(wait, DOUBLINGS_MAX, now)
+    }
+
+    fn has_lasted(&self, wait: Duration, doublings_max: u32, now: Instant) -> bool {
+        now.since(self.since) >= wait.scale(1 << self.attempts.min(doublings_max), 1)
     }
 }
 
@@ -107,7 +114,11 @@ impl Leader {
         let others = || row.copies().filter(|copy| *copy != primary);
         let leaders = row.candidates().filter(|it| *it != primary && is_sound(it));
         let leaders: Vec<CopyId> = leaders.collect();
-        let able = if leaders.iter().any(|copy| !row.in_sync.contains(copy)) {
+        let wait = turn.settings.standstill_max;
+        let standstill = self.shards.of(shard).standstill;
+        let had_time =
+            standstill.is_some_and(|it| it.has_lasted(wait, FULL_COPY_DOUBLINGS_MAX, turn.now));
+        let able = if had_time && leaders.iter().any(|copy| !row.in_sync.contains(copy)) {
             let stays = |copy: &CopyId| !row.leaving.contains(copy);
             let is_usable = |copy: &CopyId| self.is_usable(turn, copy.node);
             others().filter(stays).filter(is_usable).count()

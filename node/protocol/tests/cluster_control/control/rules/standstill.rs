@@ -42,6 +42,20 @@ impl LeaderHarness {
         assert!(!self.entry(S3).commits());
     }
 
+    fn tell_of_damage(&mut self, n: u64) {
+        let mut request = self.heartbeat(n);
+        request.reports = vec![CopyReport {
+            shard: S3,
+            present: true,
+            last: LogPosition::ZERO,
+            promised: Epoch(1),
+            followed: Epoch(1),
+            orphans: 0,
+            damaged: true,
+        }];
+        self.send(request);
+    }
+
     /// All promise; the old primary has what nobody acknowledged.
     fn all_promise(&mut self, primary: u64) {
         let old = self.entry(S3).epoch.0;
@@ -89,20 +103,28 @@ fn nobody_takes_over_where_that_would_not_help() {
 fn somebody_takes_over_who_has_to_mend_the_third_copy_first() {
     let (mut harness, isolated) = LeaderHarness::with_an_isolated_primary();
     let (damaged, sound) = (harness.others(S3)[0], harness.others(S3)[1]);
-    let mut request = harness.heartbeat(damaged);
-    request.reports = vec![CopyReport {
-        shard: S3,
-        present: true,
-        last: LogPosition::ZERO,
-        promised: Epoch(1),
-        followed: Epoch(1),
-        orphans: 0,
-        damaged: true,
-    }];
-    harness.send(request);
+    harness.tell_of_damage(damaged);
     harness.pass(5_200, &[1, 2, 3]);
     harness.all_promise(isolated);
     assert_eq!(harness.primary(S3), sound);
+}
+
+/// Two sound copies do not reach each other. Either would complete the third one, but each failover begins its full copy anew.
+#[test]
+fn who_take_turns_get_ever_more_time_for_a_full_copy() {
+    let (mut harness, _) = LeaderHarness::with_an_isolated_primary();
+    let damaged = harness.others(S3)[0];
+    harness.tell_of_damage(damaged);
+    for seconds in [5, 10, 20, 40, 80, 160] {
+        let primary = harness.primary(S3);
+        harness.pass(seconds * 1_000 + 200, &[1, 2, 3]);
+        harness.all_promise(primary);
+        assert_ne!(harness.primary(S3), primary, "after {seconds} s");
+    }
+    let joins = harness.process(damaged).copy();
+    assert!(harness.entry(S3).joining.contains(&joins));
+    harness.pass(170_000, &[1, 2, 3]);
+    assert_eq!(harness.entry(S3).begun, None, "this turn is longer still");
 }
 
 #[test]
