@@ -123,6 +123,7 @@ stories! {
     an_undo_survives_a_crash
     in_sync_answers_when_every_member_has_it
     in_sync_commits_nothing_below_its_minimum
+    in_sync_completes_no_copy_that_may_yet_be_deleted
     in_sync_survives_its_primary
     orphans_are_applied_where_nothing_changed
     orphans_pass_an_open_update
