@@ -207,6 +207,13 @@ impl LocalCopy {
         self.row.as_ref()?.in_sync.as_ref()
     }
 
+    /// Whether the shard can do without a secondary that lacks much. in_sync: who may still be needed to commit, or may be promoted because
+    /// nothing does, stays. It has everything that was committed, whatever it has acknowledged in this epoch.
+    pub fn may_join_anew(&self, copy: CopyId) -> bool {
+        let set = self.in_sync_set();
+        set.is_none_or(|set| set.commits() && !set.members.contains(&copy))
+    }
+
     /// Whether the shard is in_sync and its set too small for anything to commit.
     pub fn too_few_in_sync(&self) -> bool {
         self.in_sync_set().is_some_and(|set| !set.commits())

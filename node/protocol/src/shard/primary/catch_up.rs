@@ -11,7 +11,6 @@
 //! | the copy cannot undo its records, because an object is damaged | still keeps them as orphans, and gets a full copy |
 
 use super::delta::Offer;
-use super::joining::may_join_anew;
 use super::replication::Feed;
 use super::{Primary, StepDown, full_copy};
 use crate::shard::effect::{Context, Effect};
@@ -87,7 +86,7 @@ impl Primary {
         // What differs is no base for a delta either.
         let begins = subscribe.copying.is_some() && subscribe.delta_since.is_none();
         // A member goes on with what it has until the managers can spare it.
-        let may_begin = local.row().joining.contains(&copy) || may_join_anew(local, copy);
+        let may_begin = local.row().joining.contains(&copy) || local.may_join_anew(copy);
         let records = mode == BranchMode::Records;
         if records && self.scrubs.is_to_begin_anew(copy, begins) && may_begin {
             mode = BranchMode::Rebuild;

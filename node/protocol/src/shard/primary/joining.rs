@@ -148,15 +148,8 @@ fn left_behind(local: &LocalCopy, now: Instant, tracker: &Tracker) -> BTreeSet<C
         None => base.epoch == local.row().epoch,
     };
     let lacks = |copy: &CopyId| lacks(copy) && tracker.is_left_behind(local, *copy, now);
-    let free = secondaries(local).filter(|copy| may_join_anew(local, *copy));
+    let free = secondaries(local).filter(|copy| local.may_join_anew(*copy));
     free.filter(lacks).collect()
-}
-
-/// Whether the shard can do without a secondary that lacks much. in_sync: who may still be needed to commit, or may be promoted because
-/// nothing does, stays. It has everything that was committed, whatever it has acknowledged in this epoch.
-pub fn may_join_anew(local: &LocalCopy, copy: CopyId) -> bool {
-    let set = local.in_sync_set();
-    set.is_none_or(|set| set.commits() && !set.members.contains(&copy))
 }
 
 /// All but this copy.

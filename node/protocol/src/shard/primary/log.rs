@@ -2,7 +2,6 @@
 
 use super::cached_record::CachedRecord;
 use super::deletions::{Deletions, Reached};
-use super::joining::may_join_anew;
 use super::trim_points::TrimPoints;
 use crate::evaluate::Written;
 use crate::policy::ReplicationFormat;
@@ -332,6 +331,6 @@ impl Log {
 
 /// Whether a failover may choose the copy, as far as the row here tells.
 fn may_take_over(local: &LocalCopy, copy: CopyId) -> bool {
-    let is_spare = local.is_in_sync() && may_join_anew(local, copy);
+    let is_spare = local.is_in_sync() && local.may_join_anew(copy);
     local.row().secondaries.contains(&copy) && !is_spare
 }

@@ -3,7 +3,7 @@
 //!
 //! The primary decides; the others trim to the primary's base, which its pulse tells.
 
-use super::joining::{JoinAnew, may_join_anew};
+use super::joining::JoinAnew;
 use super::log::Log;
 use super::tracker::{LogNeeded, Tracker};
 use crate::shard::effect::{Context, Effect};
@@ -101,7 +101,7 @@ fn upto(
             LogNeeded::Certainly { after } => {
                 // While a cut is open, too: it may stay open because of this copy, which lacks what was given back.
                 let lacks = after.max(local.base()) < wanted;
-                let may_leave = row.secondaries.contains(&copy) && may_join_anew(local, copy);
+                let may_leave = row.secondaries.contains(&copy) && local.may_join_anew(copy);
                 if lacks && may_leave && lacks_much(copy) {
                     lack_much.insert(copy);
                 }
