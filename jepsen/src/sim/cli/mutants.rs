@@ -71,7 +71,7 @@ const CAUGHT_BY: &[(Mutant, u64)] = &[
     (Mutant::ExitReportOfAnotherIncarnation, 86),
     (Mutant::DiscardInSilence, 76),
     (Mutant::OperationWhileRebuilding, 33),
-    (Mutant::JudgeMembersByOwnCommit, 314),
+    (Mutant::JudgeMembersByOwnCommit, 393),
     (Mutant::CountWhatIsStaged, 100),
     (Mutant::PlaceOnLostStores, 68),
     (Mutant::AnswerIsProgress, 69),
