@@ -1,11 +1,11 @@
-//! Hashes, which are not those of an etcd.
+//! Hashes and sizes, which are not those of an etcd.
 
 use super::calls::Caller;
 use super::enable;
 use crate::nodes::run;
 use tonic::{Code, Status};
 use understudy_etcd::messages::etcdserverpb::maintenance_client::MaintenanceClient;
-use understudy_etcd::messages::etcdserverpb::{HashKvRequest, HashKvResponse};
+use understudy_etcd::messages::etcdserverpb::{HashKvRequest, HashKvResponse, StatusRequest};
 
 async fn hash(caller: &mut Caller, revision: i64) -> Result<HashKvResponse, Status> {
     let mut client = MaintenanceClient::new(caller.next());
@@ -43,6 +43,20 @@ async fn a_hash_is_of_all_keys_at_a_revision() {
         }
         let compacted = hash(&mut caller, 0).await.unwrap().compact_revision;
         assert_eq!(compacted, caller.revisions.parse("r7"));
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_status_tells_what_the_store_takes_on_the_disk() {
+    let folder = tempfile::tempdir().unwrap();
+    run(folder.path(), async |addresses, _| {
+        enable(&addresses[..]).await;
+        let mut caller = Caller::new(&addresses[1..]);
+        caller.call("put a b").await;
+        let mut client = MaintenanceClient::new(caller.next());
+        let status = client.status(StatusRequest {}).await.unwrap().into_inner();
+        assert!(status.db_size > 0, "{status:?}");
     })
     .await;
 }

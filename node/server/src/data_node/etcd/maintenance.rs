@@ -87,8 +87,13 @@ impl Maintenance for EtcdServer {
             .map_err(|failure| failed(&failure))?;
         let header = self.header(at);
         let term = header.as_ref().map_or(0, |header| header.raft_term);
+        let database = self.node.database.clone();
+        let bytes = tokio::task::spawn_blocking(move || database.bytes_on_disk()).await;
+        let bytes = bytes.unwrap_or_default().cast_signed();
         Ok(Response::new(pb::StatusResponse {
             header,
+            db_size: bytes,
+            db_size_in_use: bytes,
             version: VERSION.to_string(),
             leader: self.primary(),
             raft_index: at.version.0,
