@@ -3,6 +3,8 @@
 
 use super::simulation::Simulation;
 use crate::dice::{Dice, Purpose};
+use std::collections::BTreeMap;
+use understudy_proto::{CopyId, Epoch, ShardId};
 
 /// The clients work for so long before.
 const WORK_US: u64 = 1_000_000;
@@ -36,7 +38,7 @@ impl Simulation {
         self.wake_clients();
         self.run_until(self.env.now_us() + WORK_US);
         self.env.note(format_args!("EVERYTHING STOPS"));
-        self.disturbances.everything(self.env.now_us());
+        self.disturbances.everything(self.env.now_us() + ENDED_US);
         let mut dice = Dice::new(self.env.seed, Purpose::Stops, 0);
         let began_us = self.env.now_us();
         let told = (0..self.hosts.len()).map(|node| (began_us + dice.below(stop.apart_us), node));
@@ -44,6 +46,7 @@ impl Simulation {
         told.sort_unstable();
         let managers_us = began_us + dice.below(stop.apart_us);
         let mut managers = stop.managers_too;
+        let mut epochs = BTreeMap::new();
         while self.hosts.iter().any(|host| host.process.is_some())
             && self.env.now_us() < began_us + ENDED_US
             && !self.is_over()
@@ -57,19 +60,36 @@ impl Simulation {
                 (0..self.managers.count()).for_each(|m| self.managers.kill(m, &mut self.env));
             }
             self.run_until(self.env.now_us() + LOOK_US);
+            if stop.managers_too {
+                epochs.extend(self.epochs_known());
+            }
         }
         if !self.is_over() {
-            self.nothing_is_cut_off();
+            self.nothing_is_cut_off(&epochs);
         }
         self.start_all(stop, &mut dice);
         self.disturbances
             .everything(self.env.now_us() + stop.back_us);
     }
 
-    fn nothing_is_cut_off(&mut self) {
+    /// The epoch of the newest row that each copy has heard of.
+    fn epochs_known(&self) -> Vec<((ShardId, CopyId), Epoch)> {
+        let processes = self.hosts.iter().filter_map(|host| host.process.as_ref());
+        let known = processes.flat_map(|process| {
+            self.all_shards().filter_map(|shard| {
+                let row = process.replica(shard)?.assignment()?;
+                Some(((shard, process.id()?.copy()), row.epoch))
+            })
+        });
+        known.collect()
+    }
+
+    /// Managers that end with the nodes may not have told every copy of their last promotion. Such a copy follows nobody.
+    fn nothing_is_cut_off(&mut self, epochs: &BTreeMap<(ShardId, CopyId), Epoch>) {
         let shards: Vec<_> = self.all_shards().collect();
         for shard in shards {
-            let checked = self.env.invariants.on_all_stopped(shard);
+            let was_told = |copy, epoch| epochs.get(&(shard, copy)).is_none_or(|it| *it >= epoch);
+            let checked = self.env.invariants.on_all_stopped(shard, was_told);
             self.env.check(checked);
         }
     }

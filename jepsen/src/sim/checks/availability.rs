@@ -27,6 +27,8 @@ pub enum Disturbed {
 #[derive(Debug, Default)]
 pub struct Disturbances {
     ended_us: BTreeMap<Disturbed, u64>,
+    /// When the managers were last told to choose another leader.
+    election_us: u64,
 }
 
 /// A shard that has to have another primary when a fault ends.
@@ -51,6 +53,11 @@ impl Disturbances {
     /// Up to then nobody may rely on anything.
     pub fn everything(&mut self, until_us: u64) {
         self.note(Disturbed::Everything, until_us);
+    }
+
+    /// The managers get another leader, which grants nothing for a while.
+    pub fn election(&mut self, now_us: u64) {
+        self.election_us = now_us;
     }
 
     fn note(&mut self, what: Disturbed, now_us: u64) {
@@ -199,7 +206,7 @@ impl Simulation {
         let endpoints: Vec<Endpoint> = managers.chain([Endpoint::Node(node)]).collect();
         let since_us = since_us.saturating_sub(ELECTION_US);
         let led = self.env.now_us() - self.managers.led_us() < 100_000;
-        since_us > 0 && led && self.quiet_since(&endpoints, since_us)
+        since_us > self.disturbances.election_us && led && self.quiet_since(&endpoints, since_us)
     }
 
     /// When a fault takes both leases from a primary and nothing else is wrong, there has to be another one.

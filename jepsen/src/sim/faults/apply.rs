@@ -113,6 +113,7 @@ impl Simulation {
             }
             FaultKind::TransferLeadership => {
                 self.managers.transfer_leadership(&mut self.env);
+                self.disturbances.election(self.env.now_us());
                 self.faults_done += 1;
                 None
             }

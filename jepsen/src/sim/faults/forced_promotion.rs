@@ -168,6 +168,45 @@ impl Simulation {
         Some((row.revision, forced))
     }
 
+    /// Where a primary's store and those of all its witnesses are gone, only a person can say that its lease is over. The row may have
+    /// lost its other witnesses after these stores were destroyed.
+    pub(in crate::sim) fn say_that_lost_primaries_stopped(&mut self) {
+        let rows = self.managers.tables().shards().iter();
+        let commands = rows.filter_map(|(shard, row)| {
+            let (shard, revision) = (*shard, row.revision);
+            let forced = self.successor_of_lost(shard, row)?;
+            Some(Command::ForcePromotion {
+                shard,
+                revision,
+                forced,
+            })
+        });
+        for command in commands.collect::<Vec<_>>() {
+            self.env.note(format_args!("A PERSON says {command:?}"));
+            self.managers.command(command, &mut self.env);
+        }
+    }
+
+    fn successor_of_lost(&self, shard: ShardId, row: &ShardRow) -> Option<Forced> {
+        let waits = row.begun.is_some() && !row.primary_is_stopped() && !row.witnesses.is_empty();
+        let primary = row.primary.filter(|_| waits)?;
+        let host_of = |copy: CopyId| self.hosts.iter().find(|host| host.store == copy.store);
+        let mut bound = row.witnesses.iter().copied().chain([primary.copy()]);
+        if bound.any(|copy| host_of(copy).is_some()) {
+            return None;
+        }
+        let left = row.candidates().filter_map(|copy| {
+            let replica = host_of(copy)?.process.as_ref()?.replica(shard)?;
+            Some((replica.report().durable, copy))
+        });
+        let (least, copy) = left.max()?;
+        Some(Forced {
+            copy,
+            least,
+            stopped: Some(primary),
+        })
+    }
+
     /// As the tables know it.
     fn is_up(&self, process: ProcessId) -> bool {
         let node = self.managers.tables().node(process.node);

@@ -394,8 +394,9 @@ impl Running {
     }
 }
 
-/// A copy counts on its own clock, which may be slower than the world's by the drift.
+/// A copy counts on its own clock, which may be slower than the world's by the drift. An age says nothing of what is acknowledged in the
+/// very moment from which it counts.
 fn may_miss_after(now_us: u64, staleness: Duration) -> u64 {
     let longest = staleness.scale(1_010, 1_000);
-    now_us.saturating_sub(longest.0)
+    now_us.saturating_sub(longest.0 + 1)
 }

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use understudy_proto::CopyId;
 use understudy_proto::failure::Reason;
 use understudy_protocol::features::FeatureLevel;
-use understudy_protocol::store::Batch;
+use understudy_protocol::store::{Batch, Room};
 use understudy_protocol::tables::recovery::TablesVersion;
 use understudy_protocol::testing::MemoryStore;
 
@@ -124,6 +124,13 @@ impl Disk {
 
     pub fn unhang(&mut self) {
         self.hung = self.hung.saturating_sub(1);
+    }
+
+    /// Whatever fault it had is over.
+    pub fn mend(&mut self) {
+        self.hung = 0;
+        self.slow_us = 0;
+        self.store.room = Room::Enough;
     }
 
     pub fn fail(&mut self) {

@@ -276,7 +276,9 @@ impl Host {
         self.kill(env);
         let disk = Disk::new(seed.wrapping_add(self.runs), self.number);
         let store = StoreId(self.dice.wide() | 1);
-        let old = std::mem::replace(&mut self.disk, disk);
+        let mut old = std::mem::replace(&mut self.disk, disk);
+        // The end of a fault reaches only the disk that is in use.
+        old.mend();
         self.old = Some((std::mem::replace(&mut self.store, store), old));
         env.note(format_args!("{} LOSES ITS STORE", self.endpoint()));
     }

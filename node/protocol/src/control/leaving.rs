@@ -25,7 +25,8 @@
 //! lease, hence before its primary came to step 2, and is in its log then. Each secondary that was up is still there, because of step 3:
 //! the primary's node had said that it stops, and not yet that everything is written. So it gets the whole log. After the next start any of
 //! them may be promoted, also if the old primary comes back later, and nothing is cut off. A copy for which the time was too short lacks
-//! the rest, and a node that dies while it stops ends its streams. Then it is a failover like any other.
+//! the rest, and so does one that has not heard of the last promotion because the managers ended first. A node that dies while it stops
+//! ends its streams. Then it is a failover like any other.
 
 use crate::time::{Duration, Instant};
 

@@ -6,7 +6,7 @@ use super::i7_acknowledged::CopyShadows;
 use super::{Checked, CopyShadow, Row, Violation};
 use crate::shard::effect::WriteAnswer;
 use crate::store::{Batch, StoreChange};
-use understudy_proto::{CopyId, LogPosition, ProcessId, ShardId};
+use understudy_proto::{CopyId, Epoch, LogPosition, ProcessId, ShardId};
 
 /// A copy whose log did not grow for so long may be left behind: ten of the shortest intervals.
 const LEFT_BEHIND_US: u64 = 500_000;
@@ -41,6 +41,7 @@ pub(super) fn all_copies_have(
     newest: LogPosition,
     row: &Row,
     copies: &CopyShadows,
+    was_told: impl Fn(CopyId, Epoch) -> bool,
 ) -> Checked {
     let has = |copy: &CopyId| {
         let shadow = copies.get(&(shard, *copy));
@@ -48,6 +49,7 @@ pub(super) fn all_copies_have(
     };
     let primary = row.primary.map(ProcessId::copy);
     let all = row.secondaries.iter().copied().chain(primary);
+    let all = all.filter(|copy| was_told(*copy, newest.epoch));
     // What an earlier failover cut off stands elsewhere in all logs, if anywhere.
     let (have, lack): (Vec<CopyId>, Vec<CopyId>) = all.partition(has);
     let Some(copy) = lack.first().filter(|_| !have.is_empty()) else {

@@ -430,11 +430,17 @@ impl Invariants {
         self.deleted.insert(shard);
     }
 
-    /// All nodes stopped in good order, with nothing broken.
-    pub fn on_all_stopped(&self, shard: ShardId) -> Checked {
+    /// All nodes stopped in good order, with nothing broken. `was_told`: whether a copy has heard of that epoch.
+    pub fn on_all_stopped(
+        &self,
+        shard: ShardId,
+        was_told: impl Fn(CopyId, Epoch) -> bool,
+    ) -> Checked {
         let newest = self.acknowledged.newest(shard);
         match self.rows.get(&shard).filter(|row| row.in_sync.is_none()) {
-            Some(row) => i7_secondaries::all_copies_have(shard, newest, row, &self.copies),
+            Some(row) => {
+                i7_secondaries::all_copies_have(shard, newest, row, &self.copies, was_told)
+            }
             None => Ok(()),
         }
     }
