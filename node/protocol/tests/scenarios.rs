@@ -83,6 +83,7 @@ stories! {
     a_clean_hand_over
     a_hand_over_waits_for_all_that_follow
     a_copy_knows_how_old_it_is
+    a_primary_tells_how_old_its_disk_is
     a_copy_puts_what_it_lost
     a_conflict_that_is_cut_off_comes_back_as_it_is
     a_copy_that_comes_back_is_not_taken_for_itself

@@ -21,6 +21,8 @@ pub struct ReadView {
     pub fresh: Option<Instant>,
     /// This is the primary, under its lease: nothing acknowledged is missing here.
     pub serves: bool,
+    /// in_sync: the objects on the disk lack something that is committed. A primary acknowledges a write before they have it.
+    pub disk_lags: bool,
 }
 
 /// The reads that wait.
@@ -47,9 +49,9 @@ enum ReadDecision {
 }
 
 impl ReadView {
-    /// How old the copy is at most; `None`: that is not known.
+    /// How old the objects on the copy's disk are at most; `None`: that is not known.
     pub fn age(&self, now: Instant) -> Option<Duration> {
-        match self.serves {
+        match self.serves && !self.disk_lags {
             true => Some(Duration::ZERO),
             false => self.fresh.map(|fresh| now.since(fresh)),
         }

@@ -68,6 +68,7 @@ impl Role {
             settled: self.settled(local),
             fresh: local.fresh(),
             serves: is_leased,
+            disk_lags: local.committed().is_some_and(|at| at > local.visible()),
         }
     }
 

@@ -18,7 +18,7 @@ const PAGE_BYTES: usize = 1024 * 1024;
 
 impl LocalCopy {
     /// The objects as they are durable here; in_sync, and `as_primary`: as they are committed, for that is durable everywhere
-    /// in the set, whether or not the objects of this disk hold it yet.
+    /// in the set, whether or not the objects of this disk hold it yet. `age`: of these objects; who answers as primary lacks nothing.
     pub fn read_objects(
         &self,
         context: &Context<'_>,
@@ -45,7 +45,7 @@ impl LocalCopy {
         Ok(ReadAnswer {
             objects: objects.collect::<Result<_, _>>()?,
             token: committed.unwrap_or(self.visible()),
-            age,
+            age: as_primary.then_some(Duration::ZERO).or(age),
         })
     }
 
