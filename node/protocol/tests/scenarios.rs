@@ -81,6 +81,7 @@ stories! {
     two_copies_agree_against_their_primary
     a_chain_of_failovers
     a_clean_hand_over
+    what_a_hand_over_held_is_answered_though_the_primary_breaks
     a_hand_over_waits_for_all_that_follow
     a_copy_knows_how_old_it_is
     a_primary_tells_how_old_its_disk_is

@@ -1,6 +1,7 @@
 //! How a primary goes on: something became durable here or at a copy, or time passed.
 
 use super::hand_over::HandedOver;
+use super::write::refuse;
 use super::{Primary, StepDown};
 use crate::evaluate::Written;
 use crate::record::Body;
@@ -181,8 +182,12 @@ impl Primary {
                 return Err(StepDown::HandedOver(callers, epoch));
             }
             HandedOver::GivenUp(held) => {
-                for write in held {
-                    self.on_write(local, context, write, out)?;
+                let mut held = held.into_iter();
+                let ran = held.try_for_each(|write| self.on_write(local, context, write, out));
+                if let Err(error) = ran {
+                    // Nothing else knows of the rest any more.
+                    held.for_each(|write| refuse(write.caller, local.not_primary(), out));
+                    return Err(error.into());
                 }
             }
         }
