@@ -105,6 +105,7 @@ stories! {
     a_full_copy_is_interrupted_and_resumed
     a_late_chunk_of_an_earlier_full_copy_is_not_taken
     late_chunks_take_nothing_from_a_candidate
+    records_wait_until_the_chunks_are_on_the_disk
     a_promoted_copy_submits_its_own_orphans
     a_rebuilt_copy_keeps_its_orphans
     a_repeated_request_gets_the_first_answer

@@ -46,7 +46,8 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    /// Begins to follow that primary.
+    /// Begins to follow that primary. Chunks that an earlier role staged have to be on the disk first, as always: a record looks for its
+    /// objects there, and is passed over where they are not as it found them.
     pub fn new(
         local: &mut LocalCopy,
         context: &Context<'_>,
@@ -64,7 +65,10 @@ impl Subscription {
             refuses_delta: false,
             whole: false,
         };
-        subscription.subscribe(local, context, out);
+        match local.is_staging() && !local.is_at_rest() {
+            true => subscription.on_staged(local.emitted(), context.now),
+            false => subscription.subscribe(local, context, out),
+        }
         subscription
     }
 
