@@ -71,7 +71,7 @@ impl Replica {
             position: local.position(),
             durable: local.durable(),
             checksum: local.checksum(),
-            orphans: local.orphans(),
+            orphans: local.orphans_to_report(),
             complete: local.is_whole() && !local.is_broken(),
             followed: local.followed(),
             serving: self.role.serving(),

@@ -124,9 +124,13 @@ fn position(machine: &Machine, saved: &Saved) -> String {
             progress(&staging.progress)
         );
     }
-    match saved.orphans {
-        0 => text,
-        orphans => format!("{text}, orphans {orphans}"),
+    if saved.orphans > 0 {
+        text += &format!(", orphans {}", saved.orphans);
+    }
+    let reported = machine.replica.as_ref().map(|it| it.report().orphans);
+    match reported.filter(|reported| *reported < saved.orphans) {
+        Some(reported) => format!("{text}, of which it reports {reported}"),
+        None => text,
     }
 }
 

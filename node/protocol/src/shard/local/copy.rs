@@ -73,6 +73,8 @@ pub struct LocalCopy {
     pub(super) orphans: u64,
     /// The last batch that changed the orphan log.
     pub(super) orphans_batch: u64,
+    /// Orphans that were dropped, and may be on the disk until that batch is.
+    pub(super) orphans_leaving: u64,
     /// As in [`crate::shard::effect::Report`].
     pub(super) followed: Epoch,
     /// The number of the last subscription. A process never draws one twice, whatever becomes of its copy in between: streams
@@ -120,6 +122,7 @@ impl LocalCopy {
             staged,
             orphans: saved.orphans,
             orphans_batch: 0,
+            orphans_leaving: 0,
             followed: Epoch::ZERO,
             streams: me.incarnation.0 << 32,
             damage: Damage::default(),
@@ -419,6 +422,9 @@ impl LocalCopy {
             return false;
         }
         self.batches.persist(number);
+        if self.orphan_log_is_settled() {
+            self.orphans_leaving = 0;
+        }
         self.live.overlay.persisted(number);
         if let Some(staged) = &mut self.staged {
             staged.overlay.persisted(number);

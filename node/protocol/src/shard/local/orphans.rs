@@ -15,6 +15,7 @@
 //!    next primary lacks that record, it is the acknowledged one that a failover cut off, and 1 begins anew.
 //! 4. The cut closes for a store that followed the new primary's log and has no orphans. Both are told in one report, so a store that has
 //!    yet to undo something does not count. One that has begun a full copy does: it has nothing more to give, and may lack the room.
+//!    An orphan counts until it has left the disk. Else a power cut could bring it back when the cut is closed and its outcome forgotten.
 //!
 //! What a copy no longer has as records, because its log begins after the cut or a record cannot be read, it gives back as conflicts: its
 //! dedup entries tell which requests took effect, and its objects what they left (`local/salvage.rs`). Of records of which neither tells
@@ -36,6 +37,11 @@ impl LocalCopy {
         self.orphans
     }
 
+    /// The same with those that a power cut would bring back.
+    pub fn orphans_to_report(&self) -> u64 {
+        self.orphans + self.orphans_leaving
+    }
+
     /// Whether the orphan log on the disk is the one that this copy counts. Until then a page of it may hold what an
     /// earlier role dropped, and whoever begins with it would drop that twice.
     pub fn orphan_log_is_settled(&self) -> bool {
@@ -55,6 +61,7 @@ impl LocalCopy {
             self.orphans
         );
         self.orphans -= settled.len() as u64;
+        self.orphans_leaving += settled.len() as u64;
         let drop = |pair| StoreChange::DropOrphan { pair };
         self.orphans_batch = self.persist(settled.into_iter().map(drop).collect(), out);
     }
