@@ -83,6 +83,7 @@ stories! {
     a_clean_hand_over
     what_a_hand_over_held_is_answered_though_the_primary_breaks
     a_hand_over_waits_for_all_that_follow
+    a_hand_over_waits_for_a_copy_that_may_be_complete
     a_copy_knows_how_old_it_is
     a_primary_tells_how_old_its_disk_is
     a_copy_puts_what_it_lost

@@ -310,11 +310,10 @@ impl Tracker {
         answered.is_some_and(|at| now.since(at) <= intervals(local, RECENT_INTERVALS))
     }
 
-    /// Whether a secondary lacks something that is logged here, and may still get it. One that has not subscribed yet, or begins anew,
+    /// Whether a candidate lacks something that is logged here, and may still get it. One that has not subscribed yet, or begins anew,
     /// has acknowledged nothing, and counts like the others.
     pub fn lacks_something(&self, local: &LocalCopy, now: Instant) -> bool {
-        let mut secondaries = others(local, local.row().secondaries.iter());
-        secondaries
+        self.candidates(local)
             .any(|copy| self.durable(copy) < local.position() && !self.is_stuck(local, copy, now))
     }
 
