@@ -56,14 +56,17 @@ struct Inventories<'a> {
 impl<'a> Inventories<'a> {
     /// A machine that was replaced may answer beside its successor, or without it. It does not speak for the node: the successor may run,
     /// and have epochs and writes of which nobody else knows. So the store counts that the newest tables name. Another one counts only if
-    /// no tables knew it, for then it came after them.
+    /// no tables knew it, for then it came after them. A node that was removed does not count at all: its name may be another's by now.
     fn new(found: &'a [Inventory], folder: &Tables) -> Inventories<'a> {
         let newest = found.iter().filter_map(|found| found.tables.as_ref());
         let newest = newest.max_by_key(|known| known.version());
-        let named: BTreeSet<CopyId> = match newest.filter(|it| it.version() > folder.version()) {
-            Some(known) => known.nodes.iter().map(NodeRow::copy).collect(),
-            None => folder.nodes().map(NodeRow::copy).collect(),
+        let nodes: Vec<&NodeRow> = match newest.filter(|it| it.version() > folder.version()) {
+            Some(known) => known.nodes.iter().collect(),
+            None => folder.nodes().collect(),
         };
+        let named: BTreeSet<CopyId> = nodes.iter().map(|node| node.copy()).collect();
+        let removed = nodes.iter().filter(|it| it.state == NodeState::Removed);
+        let removed: BTreeSet<NodeId> = removed.map(|node| node.id).collect();
         let rank = |found: &Inventory| {
             let is_named = found.copy().is_some_and(|copy| named.contains(&copy));
             (is_named, found.process.is_some())
@@ -78,7 +81,9 @@ impl<'a> Inventories<'a> {
         };
         let mut stores: BTreeMap<NodeId, &Inventory> = BTreeMap::new();
         for inventory in found.iter().filter(|it| !was_replaced(it)) {
-            let Some(node) = inventory.node else { continue };
+            let Some(node) = inventory.node.filter(|node| !removed.contains(node)) else {
+                continue;
+            };
             let known = stores.get(&node);
             if known.is_none_or(|known| rank(known) < rank(inventory)) {
                 stores.insert(node, inventory);

@@ -610,3 +610,25 @@ fn a_shard_that_was_placed_meanwhile_goes_on_above_the_epoch_with_which_it_began
     let row = tables.shard(shard).unwrap();
     assert!(row.begun.unwrap().epoch > placed, "{row:?} after {placed}");
 }
+
+/// The machine of a node that was removed starts while no manager is there to refuse it, and the folder still has its address.
+#[test]
+fn a_node_that_was_removed_does_not_remove_the_one_that_has_its_name_now() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+    let removed = harness.register("n4", 4, "a").unwrap();
+    let (folder, node) = (harness.tables.clone(), removed.node);
+    harness.run(Command::RemoveNode { node }).unwrap();
+    let successor = harness.register("n4", 44, "a").unwrap();
+    let is_n4 = |process: ProcessId| Inventory {
+        registration: Some(registration("n4", process.store.0, "b")),
+        ..holds(process, shard, (1, 9))
+    };
+    let found = nodes
+        .iter()
+        .map(|n| runs(*n, shard, (1, 9), &harness.tables));
+    let found: Vec<_> = found.chain([removed, successor].map(is_n4)).collect();
+    harness.tables = recover(folder, &found, MANAGERS, NOW).unwrap().tables;
+    let again = harness.register("n4", 44, "b").unwrap();
+    assert_eq!(again.copy(), successor.copy());
+    assert!(harness.register("n4", 4, "b").is_err());
+}
