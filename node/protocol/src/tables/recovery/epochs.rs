@@ -6,7 +6,7 @@
 //!
 //! So the second of the recovery is not added to an epoch: two earlier recoveries would add more than one later. It takes the place of the
 //! lower part, of which a restore adds a whole round. No shard changes its primary every second, so the epochs that came of an earlier
-//! recovery have not reached it. Where the shard has passed it all the same, because a clock is behind, the next round is taken.
+//! recovery have not reached it. Where the shard has passed it all the same, the next round is taken.
 
 use super::{Inventories, UNKNOWN};
 use crate::tables::apply::EPOCHS;

@@ -4,7 +4,7 @@
 //! number, above those before it, and the tables of a later one are newer whatever their revision. A name holds it and not a setting:
 //! managers of the first release keep names, too, and would forget a setting that they do not know.
 
-use super::Inventory;
+use super::{Inventory, UNKNOWN};
 use crate::tables::bindings::Binding;
 use crate::tables::state::Tables;
 use serde::{Deserialize, Serialize};
@@ -14,6 +14,8 @@ use understudy_proto::ids::Revision;
 
 /// To this name a recovery binds its number.
 pub const RECOVERY: &str = "understudy/recovery";
+
+const HOUR_MS: u64 = 3_600_000;
 
 /// Of the managers' tables, in the order in which they came to be.
 #[derive(
@@ -139,12 +141,17 @@ impl Tables {
         }
     }
 
-    /// `now_ms`: the time of day, so that two recoveries which know nothing of each other have two numbers.
+    /// `now_ms`: the time of day, so that two recoveries which know nothing of each other have two numbers. Epochs go by the second in
+    /// the number. So where the clock has not passed that of the last one, the number is as far above it as epochs may be unknown, and
+    /// still differs with the time.
     pub(super) fn next_recovery(&self, found: &[Inventory], now_ms: u64) -> u64 {
         let known = found.iter().filter_map(|found| found.tables.as_ref());
         let known = known.map(|known| known.recovery).max();
         let last = self.version().recovery.max(known.unwrap_or_default());
-        now_ms.max(last + 1)
+        match now_ms / 1_000 > last / 1_000 {
+            true => now_ms,
+            false => last + (UNKNOWN + 1) * 1_000 + now_ms % HOUR_MS,
+        }
     }
 
     pub(super) fn number_recovery(&mut self, recovery: u64) {

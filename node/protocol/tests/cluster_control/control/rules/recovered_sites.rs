@@ -75,3 +75,20 @@ fn a_recovery_whose_clock_is_behind_goes_on_far_above_the_one_before() {
     let twice = recovered_at(1, &once, NOW - 3_600_000);
     assert!(begun(&twice).0 > begun(&once).0 + 1_000_000);
 }
+
+/// Three recoveries, with clocks that disagree in every way. Whichever site wins, its epochs are the higher ones.
+#[test]
+fn the_recovery_that_wins_has_the_higher_epochs_whatever_the_clocks_say() {
+    let folder = founded().tables;
+    let first = recovered_at(1, &folder, NOW);
+    let times = [NOW - 7_000_000, NOW - 60_000, NOW + 500, NOW + 600_000];
+    for (here, there) in times.iter().flat_map(|a| times.map(|b| (*a, b + 20_000))) {
+        let ours = recovered_at(1, &first, here);
+        for known_there in [&folder, &first] {
+            let theirs = recovered_at(2, known_there, there);
+            let order = ours.version().recovery.cmp(&theirs.version().recovery);
+            assert!(order.is_ne(), "one number at {here} and {there}");
+            assert_eq!(begun(&ours).cmp(&begun(&theirs)), order, "{here} {there}");
+        }
+    }
+}
