@@ -28,6 +28,8 @@ use understudy_proto::ids::{CopyId, Epoch, Incarnation, NamespaceId, NodeId, Rev
 
 /// Revisions that the lost managers may have given beyond all that anybody remembers: a thousand a second for eleven days.
 pub(super) const REVISIONS: u64 = 1_000_000_000;
+/// Far more than managers give.
+const REVISIONS_PER_MS: u64 = 100;
 /// Process starts, epochs of a shard, and ids that may have been given beyond what answers.
 pub(super) const UNKNOWN: u64 = 1_000_000;
 
@@ -162,7 +164,8 @@ pub fn recover(
     tables.take_in_nodes(&mut found, &mut report);
     tables.take_stores_back(&found, folder.revision);
     tables.end_forgotten_sessions(inventories, now_ms);
-    tables.revision = Revision(tables.newest_revision(inventories).0 + REVISIONS);
+    let remembered = tables.newest_revision(inventories);
+    tables.revision = found.revision_after(remembered);
     report.new_revision = tables.revision;
     tables.recover_rows(&found, &mut report);
     tables.reserve_ids(&found, &mut report);
@@ -371,11 +374,21 @@ impl Inventories<'_> {
     }
 
     /// The same for ids that mix up data when they are given twice. Who does not answer may have gone on with managers that somebody
-    /// recovered there, from the same tables as here. So each recovery goes on from its own second.
+    /// recovered there, from the same tables as here. So each recovery goes on from its own millisecond.
     fn apart(&self) -> u64 {
         match self.all {
             true => 0,
-            false => UNKNOWN + self.recovery / 1_000,
+            false => UNKNOWN + self.recovery,
+        }
+    }
+
+    /// Above the `newest` that was found, and above those of such managers: their shards have noted revisions, and run no new request by
+    /// lower ones. Like the second in an epoch, the time takes the revision's place and is not added to it.
+    fn revision_after(&self, newest: Revision) -> Revision {
+        let by_time = self.recovery * REVISIONS_PER_MS;
+        match !self.all && by_time > newest.0 + UNKNOWN {
+            true => Revision(by_time),
+            false => Revision(newest.0 + REVISIONS),
         }
     }
 }

@@ -92,3 +92,33 @@ fn the_recovery_that_wins_has_the_higher_epochs_whatever_the_clocks_say() {
         }
     }
 }
+
+/// A shard runs no new request by tables of a lower revision than those by which it forgot a session. It may have the only copy.
+#[test]
+fn a_later_recovery_begins_above_the_revisions_that_earlier_ones_led_to() {
+    let folder = founded().tables;
+    let once = recovered_at(1, &folder, NOW);
+    let twice = recovered_at(1, &once, NOW + 60_000);
+    let later = recovered_at(2, &folder, NOW + 600_000);
+    // The managers gave a thousand a second meanwhile.
+    assert!(twice.revision().0 > once.revision().0 + 60_000);
+    assert!(later.revision().0 > twice.revision().0 + 540_000);
+}
+
+/// Copies of two namespaces would pass for copies of one shard.
+#[test]
+fn the_largest_namespaces_of_two_sites_have_no_shard_in_common() {
+    let mut harness = founded();
+    let folder = harness.tables.clone();
+    let [earlier, later] = [(1, NOW), (2, NOW + 60_000)].map(|(n, now_ms)| {
+        harness.tables = recovered_at(n, &folder, now_ms);
+        harness.apply(Command::CreateNamespace {
+            name: format!("of{n}"),
+            shards: understudy_proto::limits::SHARDS_PER_NAMESPACE_MAX,
+            settings: NamespaceSettings::default(),
+        });
+        let made = harness.tables.namespace_by_name(&format!("of{n}"));
+        made.unwrap().clone()
+    });
+    assert!(earlier.shard_ids().all(|shard| shard < later.first_shard));
+}
