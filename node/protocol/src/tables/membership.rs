@@ -70,6 +70,9 @@ pub struct Registration {
     /// registration may arrive long after its own process ended, and another one began.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<Revision>,
+    /// The newest tables by which a copy in the store found that a session had ended, and forgot its requests.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forgot_by: Option<Revision>,
 }
 
 /// In which state a node is, as everybody sees it.

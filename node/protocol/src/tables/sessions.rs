@@ -40,6 +40,18 @@ pub(super) struct Sessions {
     pub(super) floor_ms: u64,
     pub(super) horizon_ms: u64,
     pub(super) rows: BTreeMap<ClientId, Session>,
+    /// One for each recovery of the managers at which stores were missing, the oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) unremembered: Vec<Unremembered>,
+}
+
+/// Revisions that lost managers may have given, and at which sessions may have ended. Neither of the two bounds is one of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Unremembered {
+    pub(super) after: Revision,
+    pub(super) before: Revision,
+    /// The time of day of the recovery.
+    pub(super) at_ms: u64,
 }
 
 impl Default for Sessions {
@@ -50,6 +62,7 @@ impl Default for Sessions {
             floor_ms: 0,
             horizon_ms: limits::SESSION_HORIZON_MS,
             rows: BTreeMap::new(),
+            unremembered: Vec::new(),
         }
     }
 }
@@ -149,6 +162,32 @@ impl Sessions {
                 };
                 self.rows.insert(*client, row.clone());
                 ended.push((*client, row));
+            }
+        }
+        ended
+    }
+
+    /// A store has forgotten sessions by tables of that revision. If nobody remembers these, it may have been any session: all end, and no
+    /// id of the time before is registered again. Gives their rows. That covers what was forgotten by earlier tables, too.
+    pub(super) fn end_if_unremembered(
+        &mut self,
+        forgot_by: Revision,
+        revision: Revision,
+    ) -> Vec<(ClientId, Session)> {
+        let recovered_ms = self.unremembered.last().map_or(0, |last| last.at_ms);
+        let mut gaps = self.unremembered.iter_mut();
+        let Some(gap) = gaps.find(|gap| gap.after < forgot_by && forgot_by < gap.before) else {
+            return Vec::new();
+        };
+        gap.after = forgot_by;
+        // No leader may have stepped the clock since the recovery.
+        self.floor_ms = self.clock_ms.max(recovered_ms);
+        self.clock_ms = self.floor_ms + 1;
+        let mut ended = Vec::new();
+        for (client, row) in &mut self.rows {
+            if row.state == SessionState::Open {
+                (row.state, row.revision) = (SessionState::Closed, revision);
+                ended.push((*client, row.clone()));
             }
         }
         ended

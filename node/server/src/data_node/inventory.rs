@@ -45,20 +45,14 @@ impl Holder {
     pub fn inventory(&self) -> Result<Inventory, StoreError> {
         let mut copies = Vec::new();
         let mut newest_client_ms = 0;
-        let mut forgot_by = Revision::ZERO;
         for shard in self.database.shards()? {
             let saved = self.database.open_shard(shard)?;
             let generation = saved.meta.live.generation;
             let newest = self.database.newest_client(shard, generation)?;
             newest_client_ms = newest_client_ms.max(newest.map_or(0, |client| client.unix_ms()));
-            match self.database.dedup(shard, generation, shard_state_id()) {
-                Ok(Some(state)) => forgot_by = forgot_by.max(ShardState::of(&state).sessions),
-                // A copy that cannot read it runs no new request.
-                Ok(None) | Err(StoreError::Corrupt(_)) => {}
-                Err(error) => return Err(error),
-            }
             copies.push(HeldCopy::of(shard, &saved));
         }
+        let forgot_by = forgot_by(&self.database)?;
         // After the copies: nothing that they show came from newer tables than those that are told.
         let followed = self.directory.as_ref();
         let followed = followed.and_then(|directory| directory.read().known());
@@ -76,6 +70,24 @@ impl Holder {
             feature_level: self.database.feature_level(),
         })
     }
+}
+
+/// The newest tables by which a copy found that a session had ended, and forgot its requests.
+pub(super) fn forgot_by(database: &Database) -> Result<Revision, StoreError> {
+    let mut newest = Revision::ZERO;
+    for shard in database.shards()? {
+        let state = database.open_shard(shard).and_then(|saved| {
+            let generation = saved.meta.live.generation;
+            database.dedup(shard, generation, shard_state_id())
+        });
+        match state {
+            Ok(Some(state)) => newest = newest.max(ShardState::of(&state).sessions),
+            // A copy that cannot read it runs no new request.
+            Ok(None) | Err(StoreError::Corrupt(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(newest)
 }
 
 /// What an earlier process of the folder followed last.

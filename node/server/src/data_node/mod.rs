@@ -140,7 +140,12 @@ async fn live(config: NodeConfig, process: Process) -> Result<(), RoleError> {
         database,
         start: found,
     } = ready;
-    let registration = registration(&config, &process, store, database.damage().is_some());
+    let forgot_by = inventory::forgot_by(&database)
+        .map_err(|error| RoleError::Failed(format!("the store cannot be read: {error}")))?;
+    let registration = Registration {
+        forgot_by: Some(forgot_by),
+        ..registration(&config, &process, store, database.damage().is_some())
+    };
     let known = folder.identity().cluster;
     let holder = Holder {
         cluster: known,

@@ -57,6 +57,7 @@ pub(super) fn registration(
         store_damaged,
         knows: FeatureLevel::KNOWN,
         revision: None,
+        forgot_by: None,
     }
 }
 

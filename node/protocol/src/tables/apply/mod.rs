@@ -199,6 +199,7 @@ fn fingerprint(command: &Command) -> u64 {
                 store_damaged: false,
                 knows: FeatureLevel::RELEASED,
                 revision: None,
+                forgot_by: None,
                 ..registration.clone()
             }))
         }
@@ -300,6 +301,7 @@ mod tests {
             store_damaged: true,
             knows: FeatureLevel::KNOWN,
             revision: Some(Revision(5)),
+            forgot_by: Some(Revision(4)),
             ..Registration::default()
         });
         let first = First::RegisterNode(Process {

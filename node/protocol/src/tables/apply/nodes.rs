@@ -41,6 +41,14 @@ impl Tables {
             if let Some(before) = before.filter(|before| before.store != r.store) {
                 self.forget_eligible(before, changes);
             }
+            if let Some(revision) = r.forgot_by {
+                let ended = self
+                    .sessions
+                    .end_if_unremembered(revision, changes.revision);
+                for (client, session) in ended {
+                    changes.push(Changed::Session(client, session));
+                }
+            }
             self.set_node(row, changes);
         }
         Ok(Answer::Registered { process })

@@ -3,13 +3,18 @@
 //! A shard forgets all requests of a client whose session has ended, and notes the revision of the tables that said so. From then on only
 //! the tables keep these requests from running again, and recovered tables pass for newer than any. So if a shard forgot by later tables
 //! than anybody remembers, nobody can tell whose session it was: all sessions end, and no id of the time before is registered again.
-//! Only the stores that answer can tell of that.
+//!
+//! A store that is missing tells of that when it registers, which is before any of its copies can be promoted. So the tables keep which
+//! revisions nobody remembered, and the sessions end then. A node has that change before it has the row of the promotion.
 
 use super::{Inventory, KnownTables};
-use crate::tables::sessions::{Session, SessionState};
+use crate::tables::sessions::{Session, SessionState, Unremembered};
 use crate::tables::state::Tables;
 use std::collections::BTreeMap;
-use understudy_proto::ids::ClientId;
+use understudy_proto::ids::{ClientId, Revision};
+
+/// Recoveries of which the tables keep what nobody remembered; the oldest are forgotten.
+const UNREMEMBERED_MAX: usize = 64;
 
 impl Tables {
     pub(super) fn take_over_sessions(&mut self, known: &KnownTables) {
@@ -47,6 +52,22 @@ impl Tables {
             row.state = SessionState::Closed;
         }
         self.sessions.floor_ms = self.sessions.floor_ms.max(now_ms);
+    }
+
+    /// Stores are missing, and these tables have their new revision. Managers of earlier versions would not keep it.
+    pub(super) fn note_unremembered(&mut self, after: Revision, now_ms: u64) {
+        if !self.is_strict() {
+            return;
+        }
+        let gaps = &mut self.sessions.unremembered;
+        if gaps.len() >= UNREMEMBERED_MAX {
+            gaps.remove(0);
+        }
+        gaps.push(Unremembered {
+            after,
+            before: self.revision,
+            at_ms: now_ms,
+        });
     }
 
     /// A client that wrote and is not in the tables may have ended since: its id is never registered again.

@@ -167,6 +167,9 @@ pub fn recover(
     let remembered = tables.newest_revision(inventories);
     tables.revision = found.revision_after(remembered);
     report.new_revision = tables.revision;
+    if !found.all {
+        tables.note_unremembered(remembered, now_ms);
+    }
     tables.recover_rows(&found, &mut report);
     tables.reserve_ids(&found, &mut report);
     tables.raise_floor(inventories);

@@ -1,6 +1,7 @@
 //! Sessions after a recovery of the managers: none is open again whose requests a shard has forgotten, for they would run a second time.
 
-use super::recovery::{NOW, holds, known, placed, recovered};
+use super::recovery::{MANAGERS, NOW, holds, known, placed, recovered, runs};
+use super::{TablesHarness, registration};
 use understudy_proto::ids::*;
 use understudy_protocol::tables::recovery::*;
 use understudy_protocol::tables::*;
@@ -44,4 +45,56 @@ fn all_sessions_end_if_a_shard_forgot_by_tables_that_nobody_remembers() {
 #[test]
 fn sessions_go_on_if_it_is_known_which_ones_ended() {
     assert_eq!(accepted(true), [false, false, true, true]);
+}
+
+/// Whether a request under that id gets as far as a shard.
+fn is_accepted(harness: &mut TablesHarness, client: ClientId) -> bool {
+    harness.run(Command::RegisterSession { client }).is_ok()
+}
+
+/// The process of a store starts, which forgot by tables of that revision.
+fn starts(harness: &mut TablesHarness, n: u128, launch: &str, forgot_by: Revision) {
+    let registration = Registration {
+        forgot_by: Some(forgot_by),
+        ..registration(&format!("n{n}"), n, launch)
+    };
+    harness.register_as(registration).unwrap();
+}
+
+/// n1 and n2 went on with the lost managers for a while. They come back after the recovery, and one of them becomes primary.
+#[test]
+fn all_sessions_end_when_a_missing_store_comes_back_that_forgot_by_tables_that_nobody_remembers() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
+    harness.clock(NOW - 10_000).unwrap();
+    let [early, late, new] = [NOW - 9_000, NOW - 8_000, NOW + 1];
+    let [early, late, new] = [early, late, new].map(|ms| ClientId::from_parts(ms, 1));
+    assert!(is_accepted(&mut harness, early));
+    let folder = harness.tables.clone();
+    for client in [early, late] {
+        harness.run(Command::CloseSession { client }).unwrap();
+    }
+    let forgot_by = harness.tables.revision();
+    harness.tables = folder.clone();
+    // A second recovery does not forget what the first one did not know.
+    for now_ms in [NOW - 5_000, NOW] {
+        let found = [runs(nodes[2], shard, (1, 9), &harness.tables)];
+        let Recovered { tables, .. } = recover(harness.tables, &found, MANAGERS, now_ms).unwrap();
+        harness.tables = Tables::decode(&tables.encode()).unwrap();
+    }
+
+    let now = harness.tables.revision();
+    starts(&mut harness, 3, "b", folder.revision());
+    starts(&mut harness, 3, "c", now);
+    assert!(is_accepted(&mut harness, early), "these tables are known");
+
+    let before = harness.tables.revision();
+    starts(&mut harness, 1, "b", forgot_by);
+    assert!(!is_accepted(&mut harness, early) && !is_accepted(&mut harness, late));
+    let is_told = |it: &TableChange| matches!(it.what, Changed::Session(id, _) if id == early);
+    assert!(harness.tables.changes_after(before).unwrap().any(is_told));
+
+    assert!(is_accepted(&mut harness, new));
+    starts(&mut harness, 2, "b", forgot_by);
+    starts(&mut harness, 1, "c", forgot_by);
+    assert!(is_accepted(&mut harness, new), "sessions end once for that");
 }
