@@ -6,6 +6,7 @@
 //! folder under its old name as soon as its old process counts as down. Until then it is refused (`NodeNameTaken`). A store that belonged
 //! to another node, or to a node that was removed, is refused for ever.
 
+use super::recovery::UNKNOWN;
 use super::refusal::{Refusal, check_name, invalid};
 use crate::features::FeatureLevel;
 use serde::{Deserialize, Serialize};
@@ -73,6 +74,9 @@ pub struct Registration {
     /// The newest tables by which a copy in the store found that a session had ended, and forgot its requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forgot_by: Option<Revision>,
+    /// The id that the folder has, and keeps. Recovered tables may not know it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<NodeId>,
 }
 
 /// In which state a node is, as everybody sees it.
@@ -168,11 +172,13 @@ impl Membership {
 
     /// Gives the process its id and incarnation. The second value is false when nothing changed.
     ///
-    /// `lost`: a person gave up the store that bears the name now. `strict`: as in [`super::row::Surroundings`].
+    /// `lost`: a person gave up the store that bears the name now. `recovered`: the managers were, at some time. `strict`: as in
+    /// [`super::row::Surroundings`].
     pub(super) fn register(
         &mut self,
         r: &Registration,
         lost: bool,
+        recovered: bool,
         strict: bool,
     ) -> Result<(NodeRow, bool), Refusal> {
         check_registration(r)?;
@@ -180,6 +186,14 @@ impl Membership {
         let Some(old) = self.by_name(&r.name).cloned() else {
             if strict {
                 self.make_room()?;
+            }
+            let is_left_out = |id: &NodeId| *id <= self.last_id && !self.nodes.contains_key(id);
+            if let Some(id) = r.node.filter(|id| strict && recovered && is_left_out(id)) {
+                // It joined with the lost managers, and nobody knows how often it was started.
+                let mut known = new_row(id, r);
+                known.ended = Incarnation(UNKNOWN);
+                known.incarnation = known.ended.next();
+                return Ok((known, true));
             }
             self.last_id = self.last_id.next();
             let fresh = new_row(self.last_id, r);

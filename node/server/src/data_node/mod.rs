@@ -144,6 +144,7 @@ async fn live(config: NodeConfig, process: Process) -> Result<(), RoleError> {
         .map_err(|error| RoleError::Failed(format!("the store cannot be read: {error}")))?;
     let registration = Registration {
         forgot_by: Some(forgot_by),
+        node: folder.identity().id.map(Into::into),
         ..registration(&config, &process, store, database.damage().is_some())
     };
     let known = folder.identity().cluster;

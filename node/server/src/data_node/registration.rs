@@ -58,6 +58,7 @@ pub(super) fn registration(
         knows: FeatureLevel::KNOWN,
         revision: None,
         forgot_by: None,
+        node: None,
     }
 }
 

@@ -200,6 +200,7 @@ fn fingerprint(command: &Command) -> u64 {
                 knows: FeatureLevel::RELEASED,
                 revision: None,
                 forgot_by: None,
+                node: None,
                 ..registration.clone()
             }))
         }

@@ -35,7 +35,8 @@ impl Tables {
         let before = self.membership.by_name(&r.name).map(NodeRow::copy);
         let strict = self.is_strict();
         let lost = strict && before.is_some_and(|before| self.is_lost(before));
-        let (row, new) = self.membership.register(r, lost, strict)?;
+        let recovered = self.version().recovery > 0;
+        let (row, new) = self.membership.register(r, lost, recovered, strict)?;
         let process = row.process();
         if new {
             if let Some(before) = before.filter(|before| before.store != r.store) {

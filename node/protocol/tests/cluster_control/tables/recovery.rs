@@ -632,3 +632,26 @@ fn a_node_that_was_removed_does_not_remove_the_one_that_has_its_name_now() {
     assert_eq!(again.copy(), successor.copy());
     assert!(harness.register("n4", 4, "b").is_err());
 }
+
+/// n4 joined at the site that was cut off, and may have the only copy of what was written there. A folder starts under its own id only.
+#[test]
+fn a_missing_node_that_no_table_knew_comes_back_under_its_id() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+    let folder = harness.tables.clone();
+    let joined = harness.register("n4", 4, "a").unwrap();
+    let found = [runs(nodes[2], shard, (1, 9), &folder)];
+    harness.tables = recover(folder, &found, MANAGERS, NOW).unwrap().tables;
+    let mut starts = |name, store, node| {
+        let registration = Registration {
+            node: Some(node),
+            ..registration(name, store, "b")
+        };
+        harness.register_as(registration).unwrap()
+    };
+    let again = starts("n4", 4, joined.node);
+    assert_eq!(again.copy(), joined.copy());
+    assert!(again.incarnation.0 > 1_000, "{again}");
+    // Nobody gets an id that is another's, or that may yet be given.
+    assert_ne!(starts("n5", 5, joined.node).node, joined.node);
+    assert_ne!(starts("n6", 6, NodeId(1 << 40)).node, NodeId(1 << 40));
+}
