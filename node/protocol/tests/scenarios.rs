@@ -120,6 +120,7 @@ stories! {
     an_old_value_again_is_not_the_same_write
     an_orphan_leaves_the_orphan_log_once
     an_orphan_counts_until_it_has_left_the_disk
+    a_late_submission_decides_nothing_again
     an_orphan_that_failed_comes_back_as_its_outcome
     an_orphan_of_a_forgotten_client_may_have_run
     an_orphan_that_read_what_changed_is_a_conflict

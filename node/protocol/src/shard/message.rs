@@ -241,7 +241,7 @@ pub struct Reconciliation {
     /// The orphan.
     pub pair: LogPosition,
     pub kind: ReconciliationKind,
-    /// Where its request stands now.
+    /// Where its request stands now. Of an orphan that was submitted before on this stream, perhaps a later record.
     pub stands: LogPosition,
 }
 

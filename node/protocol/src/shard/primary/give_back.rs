@@ -1,4 +1,8 @@
 //! What failovers cut off comes back: from the copies, and from this one's own orphan log.
+//!
+//! A submission may arrive long after the copy sent it again, on a connection that the copy had given up. By then the cut may be closed, and
+//! the dedup entry forgotten by which the orphan would be recognised. So only the copy's newest stream counts, and on it no orphan is
+//! reconciled twice.
 
 use super::Primary;
 use crate::record::Record;
@@ -23,14 +27,22 @@ impl Primary {
             // The copy asks again.
             return Ok(());
         }
+        let Some(given) = self.streams.given_back(submit.copy, submit.stream) else {
+            // It is late, or the copy subscribes again upon the next pulse.
+            return Ok(());
+        };
         let (log, distribution) = (&mut self.log, &self.distribution);
         let waits = |record: &Record| distribution.holds_back(record);
-        let reconciled =
-            self.reconciler
-                .reconcile(local, context, log, &submit.orphans, &waits, out)?;
-        if !reconciled.is_empty() {
+        let mut reconciled = given.repeated(&submit.orphans);
+        let new = &submit.orphans[reconciled.len()..];
+        let new = self
+            .reconciler
+            .reconcile(local, context, log, new, &waits, out)?;
+        if !new.is_empty() {
             self.expiry.on_reconciled();
         }
+        given.note(&new);
+        reconciled.extend(new);
         let answer = Submitted {
             epoch: submit.epoch,
             stream: submit.stream,

@@ -10,8 +10,8 @@
 //!   of that. `asking` has the copies that these two want to count on.
 //! - `replication` feeds the copies (`cached_record`: what is kept for them). `catch_up` answers who subscribes; `full_copy` and
 //!   `delta` are for copies that are far behind; `joining` tells when one is complete.
-//! - `reconcile` decides on what failovers cut off (`deletions`: what the log deleted since), `scrub` compares the copies' objects,
-//!   `hand_over` is a clean change of primary.
+//! - `reconcile` decides on what failovers cut off (`deletions`: what the log deleted since, `given_back`: how far a copy's orphans
+//!   came), `scrub` compares the copies' objects, `hand_over` is a clean change of primary.
 //! - `distribution` asks subscribers for their consent to updates, and decides.
 //! - `dedup_expiry` lets dedup entries go (`client_sequences`: what it remembers of each client), `trim` the log (`trim_points`:
 //!   to where).
@@ -31,6 +31,7 @@ mod delta;
 mod distribution;
 mod full_copy;
 mod give_back;
+mod given_back;
 mod hand_over;
 mod joining;
 mod lease;

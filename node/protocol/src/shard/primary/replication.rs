@@ -5,6 +5,7 @@
 //! again, and the primary begins again at the copy's position. Nothing here holds the writers up.
 
 use super::cached_record::{CachedRecord, SentForms};
+use super::given_back::GivenBack;
 use super::log::Log;
 use crate::assignment::Assignment;
 use crate::policy::ReplicationFormat;
@@ -46,6 +47,7 @@ struct Subscriber {
     whole: bool,
     /// What it takes is staged beside its contents, where nothing can be run. It acknowledges nothing until it switched.
     staging: bool,
+    given_back: GivenBack,
 }
 
 /// What a copy is fed with.
@@ -73,6 +75,7 @@ impl Subscriber {
             put_off: feed == Feed::RecordsForNow,
             whole: subscribe.whole,
             staging: subscribe.copying.is_some(),
+            given_back: GivenBack::default(),
         }
     }
 
@@ -151,6 +154,12 @@ impl Streams {
         let subscriber = self.subscribers.get(&copy)?;
         let (stream, sent) = (subscriber.stream, subscriber.heard?);
         Some(Echo { stream, sent })
+    }
+
+    /// How far the copy's orphans came on that stream. `None`: it is not the one on which the copy is fed.
+    pub fn given_back(&mut self, copy: CopyId, stream: u64) -> Option<&mut GivenBack> {
+        let subscriber = self.subscribers.get_mut(&copy)?;
+        (subscriber.stream == stream).then_some(&mut subscriber.given_back)
     }
 
     // ---- full copies
