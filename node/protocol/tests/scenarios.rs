@@ -31,6 +31,7 @@
 //! | `subscribe n1 s1 scope=a/,b/ keep=60000` | subscriber 1 tells n1 that it is there. Also `renew n1 s1 s2`, `leave n1 s1` |
 //! | `consent n1 s1 c1:5@1.4 refuses=REASON` | it declines the update c1:5 that record 1.4 opened; without a reason it accepts. `cancel n1 c1:5`: nobody is asked any more |
 //! | `read n1 x` | also with `level=any`, `level=session token=1.2,2.3` or `level=bounded staleness=300`, the last two `within=500` |
+//! | `find n1 c1:5` | somebody asks n1 what became of the request |
 //! | `persist n1 2` | the two oldest batches (without a number all) become durable, and the copy hears of it. `sync n1 2` and `report n1` are the two halves |
 //! | `deliver n1->n2 1`, `drop n1->n2 1` | the oldest message (without a number all) arrives, or is lost |
 //! | `repeat n1->n2`, `defer n1->n2` | the oldest message arrives and stays under way; or falls behind the others |
@@ -131,6 +132,7 @@ stories! {
     in_sync_commits_nothing_below_its_minimum
     in_sync_completes_no_copy_that_may_yet_be_deleted
     in_sync_survives_its_primary
+    what_is_being_forgotten_is_not_told_as_unknown
     orphans_are_applied_where_nothing_changed
     orphans_pass_an_open_update
     reads_see_the_disk_and_conditions_see_the_newest

@@ -124,13 +124,13 @@ impl Replica {
     }
 
     /// Whether a request without an entry may have run and been forgotten: its number is at or below the floor, or its
-    /// client's session ended.
+    /// client's session ended. By the newest records, durable or not: the entries that these remove are gone already.
     pub fn is_forgotten(&self, context: &Context<'_>, id: RequestId) -> Result<bool, StoreError> {
-        let state = self.durable_dedup(context, client_state_id(id.client))?;
-        let below = state.is_some_and(|entry| id.sequence <= ClientState::of(&entry).floor);
+        let state = self.local.dedup(context, client_state_id(id.client))?;
+        let below = state.is_some_and(|(_, entry)| id.sequence <= ClientState::of(&entry).floor);
         // With an older table of sessions than the shard forgot by it cannot be told.
-        let shard = self.durable_dedup(context, shard_state_id())?;
-        let needed = shard.map_or(Revision::ZERO, |entry| ShardState::of(&entry).sessions);
+        let shard = self.local.dedup(context, shard_state_id())?;
+        let needed = shard.map_or(Revision::ZERO, |(_, entry)| ShardState::of(&entry).sessions);
         let ended = || context.clients.session(id.client) == ClientSession::Ended;
         // A shard that forgot by no session has the entries of all that ended.
         let by_session =

@@ -4,7 +4,10 @@ use bytes::Bytes;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use understudy_proto::failure::Failure;
-use understudy_proto::{CopyId, Epoch, Incarnation, NodeId, ProcessId, ShardId, StoreId};
+use understudy_proto::{
+    CopyId, Epoch, Incarnation, NodeId, ProcessId, RequestId, ShardId, StoreId,
+};
+use understudy_protocol::dedup::DedupEntry;
 use understudy_protocol::pace::CopyPace;
 use understudy_protocol::shard::effect::{Context, Effect, Input, Lease};
 use understudy_protocol::shard::{ReadAnswer, ReadLevel, Replica, Settings};
@@ -149,6 +152,16 @@ impl Machine {
     pub fn age(&self, now: Instant) -> Option<Duration> {
         let context = context(now, &self.store, &self.lease, &self.clients, &self.pace);
         self.replica.as_ref()?.age(&context)
+    }
+
+    /// The entry of a request for somebody who asks what became of it, and whether it may be forgotten if there is none.
+    pub fn find(&self, now: Instant, id: RequestId) -> Result<(Option<DedupEntry>, bool), String> {
+        let context = context(now, &self.store, &self.lease, &self.clients, &self.pace);
+        let down = || format!("n{} is down", self.node);
+        let replica = self.replica.as_ref().ok_or_else(down)?;
+        let entry = replica.durable_dedup(&context, id);
+        let found = entry.and_then(|entry| Ok((entry, replica.is_forgotten(&context, id)?)));
+        found.map_err(|error| error.to_string())
     }
 
     /// Whether it holds a lease for the epoch in which it is primary.

@@ -2,7 +2,7 @@
 
 use super::machine::{Machine, SHARD};
 use super::trace::{dedup, list, object, outcome, pairs, progress, record, request_id};
-use understudy_proto::{LogPosition, Version};
+use understudy_proto::{LogPosition, RequestId, Version};
 use understudy_protocol::store::{Saved, Stored};
 use understudy_protocol::time::Instant;
 
@@ -33,14 +33,12 @@ pub fn show(machine: &Machine, what: &str) -> Result<Vec<String>, String> {
                 page.items.into_iter().map(line).collect()
             }),
         "dedup" => store.dedup_after(SHARD, generation, None, ALL).map(|page| {
-            let line = |(id, entry): &(
-                understudy_proto::RequestId,
-                understudy_protocol::dedup::DedupEntry,
-            )| {
-                match id.sequence.0 {
-                    0 => dedup(*id, entry),
-                    _ => format!("{}: {}", dedup(*id, entry), outcome(&entry.outcome)),
-                }
+            let line = |(id, entry): &(RequestId, understudy_protocol::dedup::DedupEntry)| match id
+                .sequence
+                .0
+            {
+                0 => dedup(*id, entry),
+                _ => format!("{}: {}", dedup(*id, entry), outcome(&entry.outcome)),
             };
             page.items.iter().map(line).collect()
         }),
@@ -77,6 +75,16 @@ pub fn age(machine: &Machine, now: Instant) -> Result<String, String> {
     Ok(match machine.age(now) {
         Some(age) => format!("n{node} is {} ms old at most", age.as_millis()),
         None => format!("n{node} does not know how old it is"),
+    })
+}
+
+/// What somebody is told who asks what became of a request.
+pub fn request(machine: &Machine, id: RequestId, now: Instant) -> Result<String, String> {
+    let (node, name) = (machine.node, request_id(id));
+    Ok(match machine.find(now, id)? {
+        (Some(entry), _) => format!("n{node} has {name} at {}", entry.pair),
+        (None, true) => format!("n{node} may have forgotten {name}"),
+        (None, false) => format!("n{node} has nothing of {name}, and forgot nothing of it"),
     })
 }
 

@@ -3,7 +3,7 @@
 //! Decides nothing: a command is one stimulus to one replica, or several in a fixed order, and the trace says what came of
 //! each. Those invariants that one shard's copies can show look on; what breaks one fails, whatever the file expects.
 
-use super::command::{Parsed, Words, number, pair, write};
+use super::command::{Parsed, Words, number, pair, request_id, write};
 use super::machine::{Machine, SHARD};
 use super::managers::NamedRow;
 use super::{show, trace};
@@ -168,6 +168,12 @@ impl World {
                     what => show::show(machine, what)?,
                 };
                 lines.into_iter().for_each(|line| self.say(line));
+            }
+            "find" => {
+                let machine = self.machine(words.next_node()?)?;
+                let id = request_id(words.next("a request id, such as c1:5,")?)?;
+                let line = show::request(machine, id, self.now)?;
+                self.say(line);
             }
             "compare" => self.compare(&words.all_nodes()?)?,
             _ => return Err(format!("no command is called '{name}'")),
