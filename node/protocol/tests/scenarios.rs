@@ -76,6 +76,7 @@ stories! {
     a_broken_copy_begins_anew
     a_broken_primary_gives_back_and_begins_anew
     a_full_disk_takes_deletes
+    a_conflict_stays_while_its_resolution_waits_for_consent
     a_level_is_heard_of_by_one_copy_after_the_other
     a_lease_that_was_given_up_stays_so
     a_scrub_finds_what_a_copy_lost

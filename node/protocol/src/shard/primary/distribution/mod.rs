@@ -18,8 +18,9 @@
 //!
 //! Until then requests are refused with `AWAITS_CONSENT` that write anything in the scope of those who are asked, or what the update read,
 //! tested or writes; and so are changes of these scopes, and updates with consent that would ask somebody in whose scope this one writes.
-//! So what was offered is what is applied. A new primary reads from its objects who subscribes and what is open, asks everybody again, and
-//! gives the time once more. Its copies hear of a commit at once.
+//! A conflict that the update resolves is among what it tested. What a failover cut off waits likewise. So what was offered is what is
+//! applied. A new primary reads from its objects who subscribes and what is open, asks everybody again, and gives the time once more. Its
+//! copies hear of a commit at once.
 
 mod open_updates;
 mod prefixes;

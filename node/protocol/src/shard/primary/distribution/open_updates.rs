@@ -6,7 +6,7 @@ use super::prefixes::Prefixes;
 use super::subscribers::Subscribers;
 use crate::consent::{Consent, OpenUpdate};
 use crate::declined::{DeclineCause, Declined, Refusal};
-use crate::record::conflict::is_reserved;
+use crate::record::conflict::{conflict_key, is_reserved, parse_conflict_key};
 use crate::request::{Op, Precondition, Request};
 use crate::shard::effect::{Caller, Effect};
 use crate::shard::primary::answers::ReplyTo;
@@ -128,12 +128,14 @@ impl OpenUpdates {
         if self.0.is_empty() {
             return None;
         }
-        let writes = |op: &&Op| !matches!(op, Op::Get { .. }) && !is_reserved(op.key());
+        let writes = |op: &&Op| !matches!(op, Op::Get { .. });
         let writes: Vec<&Bytes> = request.ops.iter().filter(writes).map(Op::key).collect();
         let tested = request.preconditions.iter().map(Precondition::key);
         let keys: Vec<&Bytes> = request.ops.iter().map(Op::key).chain(tested).collect();
         let collides = |open: &Open| {
-            let written = |key: &&Bytes| open.keys.contains(*key) || open.scopes.holds(key);
+            // A conflict is in nobody's scope, but an open update may resolve it.
+            let is_shown = |key: &Bytes| !is_reserved(key) && open.scopes.holds(key);
+            let written = |key: &&Bytes| open.keys.contains(*key) || is_shown(key);
             let changed = |key: &&Bytes| open.writes.contains(*key);
             writes.iter().any(written) || (opens && keys.iter().any(changed))
         };
@@ -149,7 +151,8 @@ impl OpenUpdates {
         Some(*open.find(|(_, open)| writes(open))?.0)
     }
 
-    /// Whether that request may not be recorded now: it is open, or writes what may not change.
+    /// Whether that request may not be recorded now: it is open, or writes what may not change, or may become a conflict that an open
+    /// update resolves.
     pub fn holds_back<'a>(
         &self,
         request: Option<RequestId>,
@@ -159,7 +162,8 @@ impl OpenUpdates {
             let mut open = self.0.values();
             open.any(|open| open.keys.contains(key) || open.scopes.holds(key))
         };
-        request.is_some_and(|id| self.0.contains_key(&id)) || written.any(collides)
+        let waits = |id| self.0.contains_key(&id) || self.0.values().any(|open| open.resolves(id));
+        request.is_some_and(waits) || written.any(collides)
     }
 
     /// The open update about which the subscriber is asked.
@@ -310,6 +314,13 @@ impl OpenUpdates {
 }
 
 impl Open {
+    /// Whether it decides a conflict about that request.
+    fn resolves(&self, request: RequestId) -> bool {
+        let mut keys = self.keys.range(conflict_key(request, LogPosition::ZERO)..);
+        let conflict = keys.next().and_then(|key| parse_conflict_key(key));
+        conflict.is_some_and(|(about, _)| about == request)
+    }
+
     /// How many have not answered.
     fn missing(&self) -> usize {
         self.answers.len() - self.accepted - self.refused
