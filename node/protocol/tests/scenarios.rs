@@ -129,6 +129,7 @@ stories! {
     an_orphan_that_the_client_repeated
     an_orphan_whose_object_changed_is_a_conflict
     an_undo_survives_a_crash
+    an_open_update_finds_an_object_damaged
     in_sync_answers_when_every_member_has_it
     in_sync_commits_nothing_below_its_minimum
     in_sync_completes_no_copy_that_may_yet_be_deleted

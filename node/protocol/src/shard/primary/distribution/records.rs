@@ -87,12 +87,11 @@ pub fn outcome(
     }
     let request = update.request(id);
     let performed = perform(request, pair, |key| local.newest(context, key))?;
-    assert!(
-        matches!(performed.0.outcome, Outcome::Applied(_)),
-        "{}: what {id} found did not change while it was open",
-        local.shard()
-    );
-    Ok(performed)
+    match performed.0.outcome {
+        Outcome::Applied(_) => Ok(performed),
+        // No record changes what an open update found.
+        _ => Err(corrupt("does not find what it was opened upon")),
+    }
 }
 
 pub fn append(
