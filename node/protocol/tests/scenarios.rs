@@ -104,6 +104,7 @@ stories! {
     a_failover_while_orphans_go_back
     a_forced_promotion_keeps_what_was_acknowledged
     a_forced_promotion_passes_over_a_sealed_copy
+    a_forced_promotion_passes_over_a_delta
     a_full_copy_goes_at_its_pace
     a_full_copy_is_interrupted_and_resumed
     a_late_chunk_of_an_earlier_full_copy_is_not_taken

@@ -431,7 +431,8 @@ impl DeltaScan {
     /// The copy's log will begin where the log was read to. Whoever may be promoted has to have that: what it lacks the copy could not undo.
     fn is_at_all_others(&self, local: &LocalCopy, tracker: &Tracker, copy: CopyId) -> bool {
         let slowest = tracker.slowest_but(local, copy);
-        // What an in_sync shard cuts off is not given back.
+        // in_sync: the delta ends at the commit point, which every candidate has. Only a person chooses a copy that lacks it, and then
+        // what lies before this copy's log is given back as conflicts (`local/salvage.rs`).
         let slowest = slowest.filter(|_| !local.is_in_sync());
         slowest.is_none_or(|slowest| slowest >= self.changes.upto)
     }

@@ -146,7 +146,8 @@ fn needed_from(
     log: &Log,
     tracker: &Tracker,
 ) -> Result<Option<(LogPosition, u64)>, StoreError> {
-    // What an in_sync shard cuts off is not given back. And a damaged copy may not be able to read its log.
+    // in_sync: the log begins at the commit point, which every candidate has. After a forced promotion or a recovery, a write that only
+    // the log before it could judge or undo becomes a conflict. And a damaged copy may not be able to read its log.
     if local.is_in_sync() || local.is_damaged() {
         return Ok(None);
     }
