@@ -2,12 +2,14 @@
 //!
 //! While one manager leads, the log of whoever follows it only grows. So a follower that lacks what it acknowledged to this leader in
 //! this term has another folder than then: it was set back, with its machine or by itself. Like one that was emptied it would make a
-//! majority that forgot (`admission`). The leader takes its folder for lost (`membership_repair`).
+//! majority that forgot (`admission`). So none of its answers counts any more, and each call tells it, until the tables have its folder
+//! in a later life (`set_back`). Of that life nothing is known yet, and openraft may find its log shorter than it was.
 
+use super::lives;
 use super::types::{LogId, TypeConfig, Vote};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// What this manager knows of the others as their leader; clones share it.
@@ -16,72 +18,114 @@ pub(super) struct Acknowledged {
     inner: Arc<Mutex<Inner>>,
 }
 
+/// All by manager.
 #[derive(Default)]
 struct Inner {
-    /// By manager: under which vote this one led, and up to where.
-    upto: BTreeMap<u64, (Vote, u64)>,
-    set_back: BTreeSet<u64>,
-    refused: BTreeSet<u64>,
+    upto: BTreeMap<u64, (Following, u64)>,
+    /// The last life of its folder that was set back.
+    set_back: BTreeMap<u64, u64>,
+    /// The id with which it last asked to be taken in again.
+    asking: BTreeMap<u64, String>,
+}
+
+/// While both are the same, a follower's log only grows.
+#[derive(Clone, Copy, PartialEq)]
+struct Following {
+    /// Under which this manager led.
+    vote: Vote,
+    /// Of the follower's folder.
+    life: u64,
 }
 
 /// One call that carries entries, or none.
 pub(super) struct Sent {
     manager: u64,
-    vote: Vote,
+    following: Following,
     follows: Option<u64>,
     last: Option<u64>,
     /// What the manager had acknowledged before the call: answers may overtake each other.
     before: Option<u64>,
 }
 
+impl Inner {
+    fn has(&mut self, manager: u64, following: Following, last: u64) {
+        let known = self.upto.entry(manager).or_insert((following, last));
+        *known = match known.0 == following {
+            true => (following, known.1.max(last)),
+            false => (following, last),
+        };
+    }
+}
+
+/// `bound` is always the manager's folder as the tables had it before the call.
 impl Acknowledged {
     /// To be asked before the call goes out.
-    pub(super) fn sends(&self, manager: u64, call: &AppendEntriesRequest<TypeConfig>) -> Sent {
+    pub(super) fn sends(
+        &self,
+        manager: u64,
+        bound: &str,
+        call: &AppendEntriesRequest<TypeConfig>,
+    ) -> Sent {
         let index = |id: LogId| id.index;
         let follows = call.prev_log_id.map(index);
         let last = call.entries.last().map(|entry| entry.log_id.index);
+        let (vote, life) = (call.vote, lives::life(bound));
+        let following = Following { vote, life };
         let inner = self.inner.lock();
         let known = inner.upto.get(&manager);
-        let known = known.filter(|(vote, _)| *vote == call.vote);
+        let known = known.filter(|(known, _)| *known == following);
         Sent {
             manager,
-            vote: call.vote,
+            following,
             follows,
             last: last.or(follows),
             before: known.map(|(_, index)| *index),
         }
     }
 
-    /// False: the manager lacks what it had acknowledged.
-    pub(super) fn answered(&self, sent: &Sent, answer: &AppendEntriesResponse<TypeConfig>) -> bool {
+    pub(super) fn answered(&self, sent: &Sent, answer: &AppendEntriesResponse<TypeConfig>) {
         let mut inner = self.inner.lock();
-        match answer {
-            AppendEntriesResponse::Success => {
-                let Some(last) = sent.last else { return true };
-                let known = inner.upto.entry(sent.manager).or_insert((sent.vote, last));
-                *known = match known.0 == sent.vote {
-                    true => (sent.vote, known.1.max(last)),
-                    false => (sent.vote, last),
-                };
-                true
+        match (answer, sent.last) {
+            (AppendEntriesResponse::Success, Some(last)) => {
+                inner.has(sent.manager, sent.following, last)
             }
-            AppendEntriesResponse::Conflict if sent.follows <= sent.before => {
-                inner.set_back.insert(sent.manager);
-                false
+            (AppendEntriesResponse::Conflict, _) if sent.follows <= sent.before => {
+                let life = inner.set_back.entry(sent.manager).or_default();
+                *life = sent.following.life.max(*life);
             }
-            _ => true,
+            _ => {}
         }
     }
 
-    /// Those that were set back, and may still take part.
-    pub(super) fn set_back(&self) -> Vec<u64> {
-        let inner = self.inner.lock();
-        inner.set_back.difference(&inner.refused).copied().collect()
+    pub(super) fn took_snapshot(&self, manager: u64, bound: &str, vote: Vote, last: u64) {
+        let life = lives::life(bound);
+        self.inner
+            .lock()
+            .has(manager, Following { vote, life }, last);
     }
 
-    /// It takes part no more.
-    pub(super) fn refuse(&self, manager: u64) {
-        self.inner.lock().refused.insert(manager);
+    /// Whether it lacks what it acknowledged with that folder.
+    pub(super) fn is_set_back(&self, manager: u64, bound: &str) -> bool {
+        self.inner.lock().set_back.get(&manager) >= Some(&lives::life(bound))
+    }
+
+    /// The folder that a call names.
+    pub(super) fn to_call(&self, manager: u64, bound: &str) -> String {
+        match !bound.is_empty() && self.is_set_back(manager, bound) {
+            true => lives::ended(bound),
+            false => bound.to_string(),
+        }
+    }
+
+    /// It sits out with that folder. Whether that is new.
+    pub(super) fn asks(&self, manager: u64, folder: &str) -> bool {
+        let before = self.inner.lock().asking.insert(manager, folder.to_string());
+        before.as_deref() != Some(folder)
+    }
+
+    /// Also those that were taken in since.
+    pub(super) fn asking(&self) -> Vec<(u64, String)> {
+        self.inner.lock().asking.clone().into_iter().collect()
     }
 }
 
@@ -108,24 +152,28 @@ mod tests {
             AppendEntriesResponse::Success,
             AppendEntriesResponse::Conflict,
         );
-        let early = known.sends(2, &call(1, 9));
-        assert!(known.answered(&known.sends(2, &call(1, 7)), &had));
-        assert!(known.answered(&early, &lacks), "it was looked for");
-        assert!(known.answered(&known.sends(2, &call(1, 8)), &lacks));
+        let sends = |manager, term, after| known.sends(manager, "made", &call(term, after));
+        let early = sends(2, 1, 9);
+        known.answered(&sends(2, 1, 7), &had);
+        // It was looked for.
+        known.answered(&early, &lacks);
+        known.answered(&sends(2, 1, 8), &lacks);
         // An answer from before it had that entry comes last.
-        let late = known.sends(3, &call(1, 5));
-        assert!(known.answered(&known.sends(3, &call(1, 6)), &had));
-        assert!(known.answered(&late, &lacks));
-        assert!(
-            known.answered(&known.sends(2, &call(2, 5)), &lacks),
-            "another leader may cut off what was never committed"
-        );
-        assert!(known.set_back().is_empty());
+        let late = sends(3, 1, 5);
+        known.answered(&sends(3, 1, 6), &had);
+        known.answered(&late, &lacks);
+        // Another leader may cut off what was never committed.
+        known.answered(&sends(2, 2, 5), &lacks);
+        assert!(!known.is_set_back(2, "made") && !known.is_set_back(3, "made"));
 
-        assert!(!known.answered(&known.sends(2, &call(1, 7)), &lacks));
-        assert_eq!(known.set_back(), [2]);
-        known.refuse(2);
-        assert!(!known.answered(&known.sends(2, &call(1, 7)), &lacks));
-        assert!(known.set_back().is_empty());
+        known.answered(&sends(2, 1, 7), &lacks);
+        assert_eq!(known.to_call(2, "made"), lives::ended("made"));
+        let next = lives::draw_after("made");
+        known.answered(&known.sends(2, &next, &call(1, 7)), &lacks);
+        assert_eq!(known.to_call(2, &next), next, "it has promised nothing");
+
+        known.took_snapshot(2, &next, call(1, 0).vote, 20);
+        known.answered(&known.sends(2, &next, &call(1, 20)), &lacks);
+        assert!(known.is_set_back(2, &next));
     }
 }

@@ -9,11 +9,12 @@
 //!   that did not count this folder: whatever was acknowledged before is then on a majority without it.
 //!
 //! A manager that is called by the id of another folder has lost that one. Managers of a version without folder ids name
-//! none; they are believed.
+//! none; they are believed. A folder that is the same, and went back to an earlier state, comes in again with a new id (`set_back`).
 
+use super::lives;
 use super::log::Log;
 use super::state_machine::TablesView;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
@@ -30,11 +31,22 @@ const MET_MAX: usize = 64;
 
 /// Stored in the log's database.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Stored {
-    folder: String,
-    part: Participation,
+pub(super) struct Stored {
+    pub(super) folder: String,
+    pub(super) part: Participation,
     #[serde(default, rename = "verdict")]
     exclusion: Option<Exclusion>,
+    #[serde(default)]
+    pub(super) loss: Option<Loss>,
+}
+
+/// Why a folder that took part sits out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Loss {
+    /// Its log is gone, and its id with it: the next call tells that.
+    Log,
+    /// It has drawn a new id since.
+    Known,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,6 +96,7 @@ pub(super) struct Folders<'a> {
 pub(crate) struct Admission {
     manager: u64,
     stored: Mutex<Stored>,
+    changes: watch::Sender<()>,
     /// `None` once the group has stopped.
     log: Mutex<Option<Log>>,
     view: OnceLock<TablesView>,
@@ -112,6 +125,7 @@ impl Admission {
                         Participation::Founder
                     },
                     exclusion: None,
+                    loss: None,
                 };
                 log.save_admission(&stored)?;
                 stored
@@ -121,6 +135,7 @@ impl Admission {
         Ok(Admission {
             manager,
             stored: Mutex::new(stored),
+            changes: watch::Sender::new(()),
             log: Mutex::new(Some(log)),
             view: OnceLock::new(),
             exclusion: watch::Sender::new(exclusion),
@@ -130,6 +145,31 @@ impl Admission {
             met: Mutex::default(),
             news: Notify::new(),
         })
+    }
+
+    /// Writes into a new log that it stands in the place of one that is gone.
+    pub(super) fn begin_without_log(log: &Log) -> io::Result<()> {
+        log.save_admission(&Stored {
+            folder: StoreId(rand::random()).to_string(),
+            part: Participation::Late,
+            exclusion: None,
+            loss: Some(Loss::Log),
+        })
+    }
+
+    pub(super) fn stored(&self) -> MutexGuard<'_, Stored> {
+        self.stored.lock()
+    }
+
+    /// Wakes when something else is stored.
+    pub(super) fn changes(&self) -> watch::Receiver<()> {
+        self.changes.subscribe()
+    }
+
+    /// By what it has applied, this manager needs nobody for a majority.
+    pub(super) fn is_the_only_voter(&self) -> bool {
+        let alone = |view: &TablesView| view.members().0.voter_ids().eq([self.manager]);
+        self.view.get().is_some_and(alone)
     }
 
     /// From now on the tables tell which folders the others have.
@@ -163,12 +203,15 @@ impl Admission {
 
     /// Judges a call that is for this manager, of its group.
     pub(super) fn admit(&self, call: Folders<'_>) -> Result<(), Failure> {
-        let (known, votes) = {
-            let stored = self.stored.lock();
-            (call.target == stored.folder, stored.part.votes())
-        };
-        match (known, votes) {
-            (false, _) if !call.target.is_empty() => Err(self.replaced()),
+        self.notice_loss(call.target)?;
+        let stored = self.stored.lock().clone();
+        let known = call.target == stored.folder;
+        // The caller's tables may be behind, and name an earlier life.
+        let another = !call.target.is_empty() && !lives::of_one_folder(call.target, &stored.folder);
+        match (known, stored.part.votes()) {
+            _ if another => Err(self.replaced()),
+            (true, _) if stored.loss.is_some() => Ok(()),
+            _ if stored.loss.is_some() => Err(self.not_taken_in()),
             (_, true) => Ok(()),
             // A version without folder ids calls whom it knows.
             _ if known || call.from.is_empty() => self.take_part(Participation::Member),
@@ -197,7 +240,7 @@ impl Admission {
     /// Durably. Whoever was let in meanwhile stays so.
     pub(super) fn take_part(&self, part: Participation) -> Result<(), Failure> {
         let change = |stored: &mut Stored| {
-            if !stored.part.votes() {
+            if !stored.part.votes() && stored.loss.is_none() {
                 stored.part = part;
             }
         };
@@ -211,7 +254,7 @@ impl Admission {
         Ok(())
     }
 
-    fn change(&self, change: impl FnOnce(&mut Stored)) -> io::Result<()> {
+    pub(super) fn change(&self, change: impl FnOnce(&mut Stored)) -> io::Result<()> {
         let mut stored = self.stored.lock();
         let mut changed = stored.clone();
         change(&mut changed);
@@ -220,6 +263,7 @@ impl Admission {
             None => return Err(io::Error::other("the group has stopped")),
         }
         *stored = changed;
+        self.changes.send_replace(());
         Ok(())
     }
 }

@@ -12,6 +12,7 @@
 
 use super::admission::Participation;
 use super::group::{Group, StartError};
+use super::lives;
 use super::probe::ProbeResult;
 use super::types::ManagerNode;
 use futures::future::join_all;
@@ -130,6 +131,8 @@ pub(super) async fn check_still_member(group: &Group) {
 fn is_excluded(group: &Group, met: &GreetResponse) -> bool {
     let admission = group.identity().admission();
     match met.caller() {
+        // An earlier version takes each new id of a folder for another folder.
+        Standing::OtherFolder if lives::life(&admission.folder()) > 0 => false,
         Standing::OtherFolder => {
             admission.replaced();
             true

@@ -46,12 +46,21 @@ fn about(what: &'static str) -> impl Fn(io::Error) -> io::Error {
 }
 
 impl Opened {
-    /// Refuses a folder that was in use, and whose log knows nothing of it: the manager would vote as if it had never acknowledged
-    /// anything, or found another cluster. `has_cluster`: the folder names one.
-    pub(super) fn check_log_is_there(&self, folder: &Path, has_cluster: bool) -> io::Result<()> {
+    /// Whether the folder was in use, and its log knows nothing of it: the manager would vote as if it had never acknowledged anything,
+    /// or found another cluster. Such a folder is refused unless it knows of other managers, which can take it in again (`set_back`).
+    /// `has_cluster`: the folder names one. `initial`: how many managers the configuration names; none if this one was added.
+    pub(super) fn has_lost_its_log(
+        &self,
+        folder: &Path,
+        has_cluster: bool,
+        initial: usize,
+    ) -> io::Result<bool> {
         let was_in_use = has_cluster || self.snapshots.last().is_some();
         if self.log_is_used || !was_in_use {
-            return Ok(());
+            return Ok(false);
+        }
+        if self.snapshots.voters().unwrap_or(initial) != 1 {
+            return Ok(true);
         }
         let log = folder.join("raft");
         let (folder, log) = (folder.display(), log.display());

@@ -108,8 +108,17 @@ impl Group {
         let raft = raft.map_err(unusable)?;
         let config = GroupConfig { raft, ..config };
         let raft_config = config.raft.openraft().map_err(StartError::Config)?;
-        let there = opened.check_log_is_there(&config.folder, config.has_cluster);
-        there.map_err(unusable)?;
+        let lost = opened.has_lost_its_log(
+            &config.folder,
+            config.has_cluster,
+            config.initial_managers.len(),
+        );
+        if lost.map_err(unusable)? {
+            tracing::warn!(
+                "the managers' log is gone from this data folder: is a disk not mounted?"
+            );
+            Identity::begin_without_log(&opened.log, config.id).map_err(unusable)?;
+        }
         let Opened {
             log,
             log_closed,

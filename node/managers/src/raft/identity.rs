@@ -80,6 +80,16 @@ impl Identity {
         })
     }
 
+    /// Writes into a new log that this manager has lost the one before. It is of the group that takes it in again.
+    pub(super) fn begin_without_log(log: &Log, manager: u64) -> io::Result<()> {
+        Admission::begin_without_log(log)?;
+        log.save_identity(&Stored {
+            manager,
+            group: None,
+            cluster: None,
+        })
+    }
+
     pub(crate) fn manager(&self) -> u64 {
         self.stored.lock().manager
     }
@@ -153,7 +163,7 @@ impl Identity {
     /// Nobody can be in its group yet. Who calls is of a former group and does not know that this manager was emptied: it would make a
     /// majority that forgot, or take commands that this manager is about to forget.
     fn founds_alone(&self, stored: &Stored) -> bool {
-        self.alone && stored.cluster.is_none()
+        self.alone && stored.group.is_some() && stored.cluster.is_none()
     }
 
     /// Refuses a call of Raft that is of another group or cluster, for another manager or for another folder. One that waits
@@ -191,7 +201,7 @@ impl Identity {
         }
         let joined = Stored {
             group: Some(group),
-            cluster,
+            cluster: cluster.or(stored.cluster),
             ..stored
         };
         self.save(&joined).map_err(|error| {

@@ -1,6 +1,6 @@
 //! What a leader keeps in order without being asked: it finishes changes of the managers that an earlier leader left half
-//! done, binds the id of each manager's data folder in the tables, which lets a new folder in (`admission`), refuses one that was set back (`acknowledged`), and tells the group of
-//! managers that have other addresses (`moved`).
+//! done, binds the id of each manager's data folder in the tables, which lets a new folder in (`admission`), and one that
+//! was set back (`set_back`), and tells the group of managers that have other addresses (`moved`).
 
 use super::group::Group;
 use super::membership::Manager;
@@ -10,9 +10,6 @@ use understudy_proto::failure::Failure;
 
 const PAUSE: Duration = Duration::from_millis(500);
 const ANSWER_LIMIT: Duration = Duration::from_millis(500);
-
-/// Before the id of a folder that is the same no more.
-const SET_BACK: &str = "set back: ";
 
 /// Ends with the group.
 pub(super) async fn repair_membership(group: Group) {
@@ -35,27 +32,8 @@ pub(super) async fn repair_membership(group: Group) {
 impl Group {
     async fn repair(&self) -> Result<(), Failure> {
         self.clear_doubts().await?;
-        self.refuse_set_back().await?;
         self.put_in_order().await?;
         self.tell_moved().await
-    }
-
-    /// Binds another folder for each manager that lacks what it acknowledged: with the one that it has it counts as emptied, for
-    /// everybody and for good.
-    async fn refuse_set_back(&self) -> Result<(), Failure> {
-        for id in self.links().acknowledged().set_back() {
-            let _turn = self.changes().turn().await;
-            let folder = self.identity().admission().folder_of(id);
-            if !folder.is_empty() && !folder.starts_with(SET_BACK) {
-                tracing::warn!(
-                    manager = id,
-                    "it lacks entries that it had acknowledged: its data folder was set back, and is refused from now on"
-                );
-                self.bind_folder(id, format!("{SET_BACK}{folder}")).await?;
-            }
-            self.links().acknowledged().refuse(id);
-        }
-        Ok(())
     }
 
     async fn put_in_order(&self) -> Result<(), Failure> {
@@ -78,6 +56,7 @@ impl Group {
 
     /// Of all managers that answer. In the leader's turn only: whose folder is unbound may be on its way out.
     pub(super) async fn bind_folders(&self) -> Result<(), Failure> {
+        self.take_in_again().await?;
         for manager in self.managers() {
             if self.identity().admission().folder_of(manager.id).is_empty() {
                 let folder = self.ask_for_folder(&manager).await;
@@ -95,6 +74,7 @@ impl Group {
             && members.voter_ids().any(|id| id == self.id())
             && members.learner_ids().next().is_none()
             && members.nodes().all(|(id, _)| bound(id))
+            && self.to_take_in().is_empty()
     }
 
     /// Empty: nobody of this cluster answers, or it has none.

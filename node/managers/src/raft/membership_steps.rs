@@ -250,6 +250,7 @@ impl Group {
             if self.identity().admission().folder_of(id).is_empty() {
                 self.bind_folders().await?;
             }
+            self.take_in_again().await?;
             let now = self.progress(id)?;
             let got = (now.matched, self.links().parts_sent());
             if got > most {
@@ -357,8 +358,14 @@ impl Group {
         let asked = others.map(|manager| {
             let answer = self.probe_manager(manager.id, &manager.node, ANSWER_LIMIT);
             let (id, at) = (manager.id, manager.node.internal_address.clone());
+            let bound = self.identity().admission().folder_of(id);
             async move {
-                matches!(answer.await, ProbeResult::Unreachable(_)).then(|| format!("{id} at {at}"))
+                let is_silent = match answer.await {
+                    // It needs a majority of others to be let in.
+                    ProbeResult::Manager(met) => !bound.is_empty() && met.folder != bound,
+                    found => matches!(found, ProbeResult::Unreachable(_)),
+                };
+                is_silent.then(|| format!("{id} at {at}"))
             }
         });
         let silent: Vec<String> = join_all(asked).await.into_iter().flatten().collect();

@@ -6,7 +6,7 @@
 //! - what openraft asks for: `types`, `codec`, `log` and `flush`, `state_machine` and `snapshot`, `folder` of both, `network`
 //!   and `server`, `runtime`;
 //! - who is in the group: `identity`, `admission` and `bootstrap` of this manager, `acknowledged` of the others,
-//!   `membership` and its steps of all, `moved`, `outdated`, `recover`;
+//!   `membership` and its steps of all, `moved`, `outdated`, `set_back` and `lives`, `recover`;
 //! - leading: `leadership`, `heartbeat`, and `leader_call` from any manager to the one that leads; `round_trips` and `sync_time` say
 //!   whether Raft's settings fit the distances and the disk;
 //! - `control` of the nodes, which `dispatch` carries out.
@@ -27,6 +27,7 @@ mod identity;
 mod leader_call;
 mod leader_id;
 mod leadership;
+mod lives;
 mod log;
 mod manager_list;
 mod membership;
@@ -40,6 +41,7 @@ mod recover;
 mod round_trips;
 mod runtime;
 mod server;
+mod set_back;
 mod settings;
 mod snapshot;
 mod state_machine;

@@ -6,6 +6,7 @@
 //! group. Who answers for another manager, with another folder or of another cluster is nobody.
 
 use super::group::Group;
+use super::lives;
 use super::network::Lane;
 use super::probe::{ProbeResult, probe};
 use super::types::ManagerNode;
@@ -72,7 +73,7 @@ impl Group {
             false => admission.folder_of(id),
         };
         met.manager == id
-            && (folder.is_empty() || folder == met.folder)
+            && (folder.is_empty() || lives::of_one_folder(&folder, &met.folder))
             && self.identity().check(&met.cluster_id).is_ok()
     }
 

@@ -11,6 +11,7 @@ use super::identity::Identity;
 use super::outdated::tells_of_loss;
 use super::round_trips::RoundTrips;
 use super::runtime::with_own_limit;
+use super::set_back::asks_with;
 use super::types::{ManagerNode, Snapshot, TypeConfig, Vote};
 use bytes::Bytes;
 use openraft::errors::{
@@ -182,27 +183,65 @@ impl Peer {
         kind: Kind,
         question: &Q,
     ) -> Result<A, RPCError<TypeConfig>> {
+        self.call_by(&self.bound(), kind, question).await
+    }
+
+    /// With which folder the tables have it.
+    fn bound(&self) -> String {
+        self.links.identity.admission().folder_of(self.target)
+    }
+
+    /// By which folder it is called. An error: this manager sits out, and calls nobody.
+    fn to_call(&self, bound: &str) -> Result<String, RPCError<TypeConfig>> {
+        if self.links.identity.admission().sits_out() {
+            return Err(unreachable("this manager was set back"));
+        }
+        Ok(self.links.acknowledged.to_call(self.target, bound))
+    }
+
+    /// Nothing counts that a manager answers which was set back.
+    fn check_counts(&self, bound: &str) -> Result<(), RPCError<TypeConfig>> {
+        match self.links.acknowledged.is_set_back(self.target, bound) {
+            true => Err(unreachable("it lacks entries that it had acknowledged")),
+            false => Ok(()),
+        }
+    }
+
+    async fn call_by<Q: Serialize, A: DeserializeOwned>(
+        &self,
+        bound: &str,
+        kind: Kind,
+        question: &Q,
+    ) -> Result<A, RPCError<TypeConfig>> {
         let request = RaftRequest {
             cluster_id: self.links.identity.to_wire().into(),
             target: self.target,
             kind: kind.into(),
             payload: codec::encode_bytes(question).map_err(|error| broken(&error))?,
             from_folder: self.links.identity.admission().folder(),
-            target_folder: self.links.identity.admission().folder_of(self.target),
+            target_folder: self.to_call(bound)?,
         };
         let mut client = self.client(Lane::Calls)?;
         let limit = self.links.call_limit + for_bytes(request.payload.len());
         let answer = with_own_limit(tokio::time::timeout(limit, client.call(request))).await;
         let answer = answer.map_err(|_| RPCError::Timeout(self.timeout(kind, limit)))?;
         let answer = answer.map_err(|status| self.refused(&status))?;
+        self.check_counts(bound)?;
         codec::decode(&answer.into_inner().payload).map_err(|error| broken(&error))
     }
 
     fn refused(&self, status: &Status) -> RPCError<TypeConfig> {
-        let refusal = Failure::from_status(status);
-        if let Some(refusal) = refusal.filter(tells_of_loss) {
-            let admission = self.links.identity.admission();
+        let admission = self.links.identity.admission();
+        let Some(refusal) = Failure::from_status(status) else {
+            return failed(status);
+        };
+        if tells_of_loss(&refusal) {
             admission.set_back(&refusal.message);
+        }
+        if let Some(folder) = asks_with(&refusal)
+            && self.links.acknowledged.asks(self.target, folder)
+        {
+            admission.news().notify_waiters();
         }
         failed(status)
     }
@@ -229,6 +268,7 @@ impl Peer {
 
     async fn send_snapshot(
         &self,
+        bound: &str,
         header: Bytes,
         data: Bytes,
     ) -> Result<SnapshotResponse<TypeConfig>, RPCError<TypeConfig>> {
@@ -239,7 +279,7 @@ impl Peer {
             header,
             data: Bytes::new(),
             from_folder: admission.folder(),
-            target_folder: admission.folder_of(self.target),
+            target_folder: self.to_call(bound)?,
         };
         let sent = self.links.parts_sent.clone();
         let parts = chunks(first, data).inspect(move |_| {
@@ -248,7 +288,8 @@ impl Peer {
         let answer = client
             .install_snapshot(futures::stream::iter(parts))
             .await
-            .map_err(|status| failed(&status))?;
+            .map_err(|status| self.refused(&status))?;
+        self.check_counts(bound)?;
         codec::decode(&answer.into_inner().payload).map_err(|error| broken(&error))
     }
 }
@@ -269,6 +310,10 @@ fn failed(status: &Status) -> RPCError<TypeConfig> {
         Code::Cancelled | Code::Aborted => RPCError::Network(NetworkError::new(status)),
         _ => RPCError::Unreachable(Unreachable::new(status)),
     }
+}
+
+fn unreachable(why: &str) -> RPCError<TypeConfig> {
+    RPCError::Unreachable(Unreachable::from_string(why))
 }
 
 fn broken(error: &std::io::Error) -> RPCError<TypeConfig> {
@@ -292,17 +337,12 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let acknowledged = self.links.acknowledged();
-        let call = acknowledged.sends(self.target, &rpc);
+        let bound = self.bound();
+        let call = acknowledged.sends(self.target, &bound, &rpc);
         let sent = Instant::now();
-        let answer = self.call(Kind::Append, &rpc).await?;
-        if !acknowledged.answered(&call, &answer) {
-            // openraft takes that for a mistake of its own. Whoever bears it is let in no more.
-            if !acknowledged.set_back().is_empty() {
-                self.links.identity.admission().news().notify_waiters();
-            }
-            let why = "it lacks entries that it had acknowledged";
-            return Err(RPCError::Unreachable(Unreachable::from_string(why)));
-        }
+        let answer = self.call_by(&bound, Kind::Append, &rpc).await?;
+        acknowledged.answered(&call, &answer);
+        self.check_counts(&bound)?;
         // With entries the other end's disk is waited for.
         if rpc.entries.is_empty() {
             let round_trips = self.links.round_trips();
@@ -342,7 +382,17 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let header =
             codec::encode_bytes(&header).map_err(|error| StreamingError::from(broken(&error)))?;
         let limit = SNAPSHOT_LIMIT + for_bytes(snapshot.snapshot.len());
-        let sending = self.send_snapshot(header, snapshot.snapshot);
+        let bound = self.bound();
+        let sending = async {
+            let answer = self
+                .send_snapshot(&bound, header, snapshot.snapshot)
+                .await?;
+            if let Some(last) = snapshot.meta.last_log_id.filter(|_| answer.vote == vote) {
+                let acknowledged = self.links.acknowledged();
+                acknowledged.took_snapshot(self.target, &bound, vote, last.index);
+            }
+            Ok::<_, RPCError<TypeConfig>>(answer)
+        };
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
             sent = tokio::time::timeout(limit, sending) => match sent {

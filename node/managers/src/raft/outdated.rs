@@ -243,11 +243,11 @@ impl Group {
         }
     }
 
-    /// Asks nodes and managers which tables they have seen, and lets this manager stand for election afterwards.
+    /// Asks nodes and managers which tables they have seen, and lets this manager stand for election afterwards. Ends with the group.
     pub(super) async fn look_around(self) {
         let asked = join(self.ask_managers(), self.ask_nodes());
         let _ = timeout(LOOK_AROUND, asked).await;
-        self.raft().runtime_config().elect(true);
+        self.stand_unless_set_back().await;
     }
 
     async fn ask_managers(&self) {

@@ -1,6 +1,7 @@
 //! Who answers at an address: the question between managers, its answer, and what else it may be that answers there.
 
 use super::group::Group;
+use super::lives;
 use super::network::Lane;
 use super::state_machine::TablesView;
 use super::types::ManagerNode;
@@ -215,7 +216,7 @@ impl Group {
 /// `bound`: the folder with which the tables know the caller's id; of one that was removed they know none.
 fn standing_of_caller(view: &TablesView, asked: &GreetRequest, bound: &str) -> Standing {
     let (members, _) = view.members();
-    if !bound.is_empty() && bound != asked.folder {
+    if !bound.is_empty() && !lives::of_one_folder(bound, &asked.folder) {
         Standing::OtherFolder
     } else if members.membership().get_node(&asked.manager).is_some() {
         Standing::Member

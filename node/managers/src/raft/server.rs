@@ -133,6 +133,10 @@ pub(super) async fn dispatch(group: &Group, request: RaftRequest) -> Result<Byte
     let (raft, calls, payload) = (group.raft(), group.calls(), &request.payload);
     // Whoever leads offers that to the others when it ends, and they may have ended just before. openraft would tell it as an error.
     group.check_running()?;
+    let admission = group.identity().admission();
+    if request.kind() != Kind::Append && admission.sits_out() {
+        return Err(admission.not_taken_in().into());
+    }
     match request.kind() {
         Kind::Append => {
             calls.append.fetch_add(1, Ordering::Relaxed);
@@ -143,7 +147,7 @@ pub(super) async fn dispatch(group: &Group, request: RaftRequest) -> Result<Byte
             let answer = answer.map_err(|e| stopped(&e))?;
             // One that was overtaken, and cannot hear it, must not pass for the leader: nobody would miss the real one.
             if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
-                group.identity().admission().leader_called(arrived);
+                admission.leader_called(arrived);
             }
             encode(&answer)
         }

@@ -98,6 +98,8 @@ impl RaftSettings {
             max_payload_entries: 64,
             backoff: "20ms 40ms ...200ms".to_string(),
             enable_pre_vote: Some(true),
+            // openraft hears of a log that became shorter only when its manager is being taken in again, see `acknowledged`.
+            allow_log_reversion: Some(true),
             // Unset means true: a restarted leader would lead on without a new term.
             enable_leader_restore: Some(false),
             // A leader that is removed hands over first, see `Group::remove_manager`.

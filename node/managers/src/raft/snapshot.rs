@@ -128,6 +128,12 @@ impl Snapshots {
         self.newest.lock().as_ref()?.meta.last_log_id
     }
 
+    /// How many managers vote by the kept one.
+    pub(super) fn voters(&self) -> Option<usize> {
+        let newest = self.newest.lock();
+        Some(newest.as_ref()?.meta.last_membership.voter_ids().count())
+    }
+
     /// Makes it the kept one, durably; an older one than the kept is dropped.
     pub(crate) fn save(&self, meta: &SnapshotMeta, bytes: &[u8]) -> io::Result<()> {
         let mut newest = self.newest.lock();

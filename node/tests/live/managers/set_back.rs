@@ -2,7 +2,6 @@
 
 use super::come_and_go::status_of;
 use super::lost::{Manager, ask, copy};
-use crate::asked;
 use crate::real;
 use crate::serving;
 use std::path::{Path, PathBuf};
@@ -171,23 +170,36 @@ async fn a_manager_whose_log_or_folder_is_gone_waits_for_nobody_to_miss_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn one_of_three_that_was_set_back_is_refused_like_an_emptied_one() {
+async fn one_of_three_that_was_set_back_or_lost_its_log_is_taken_in_again() {
     let (mut cluster, root) = real::cluster(3, 1, &[]).await;
     let client = serving::client(&cluster, START_LIMIT).await;
-    let leader = client.cluster().status().await.unwrap().leader;
-    let (id, member) = match leader {
-        1 => ("2", "manager-2"),
-        _ => ("1", "manager-1"),
+    let member = match client.cluster().status().await.unwrap().leader {
+        1 => "manager-2",
+        _ => "manager-1",
     };
     let kept = root.path().join("kept");
     keep(&mut cluster, member, &kept).await;
     make(&client, "since").await;
+    // It has acknowledged that when it is ready again.
+    keep(&mut cluster, member, &root.path().join("later")).await;
     set_back(&mut cluster, member, &kept).await;
-    assert_eq!(status_of(&mut cluster, member).await, Some(3));
-    let told = log(&cluster, member);
-    assert!(told.contains(&format!("managers remove {id}")), "{told}");
-    let endpoints = cluster.endpoints().join(",");
-    let removed = asked::ask(&endpoints, &["cluster", "managers", "remove", id], b"");
-    assert_eq!(removed.status, 0, "{}", removed.stderr);
+    until_taken_in(&cluster, member, 1).await;
+
+    cluster.kill(member).await.unwrap();
+    std::fs::remove_dir_all(folder(&cluster, member).join("raft")).unwrap();
+    cluster.restart(member).unwrap();
+    until_taken_in(&cluster, member, 2).await;
+
+    // No majority is without it now.
+    cluster.kill("manager-3").await.unwrap();
     make(&client, "after").await;
+    has(&client, "since").await;
+}
+
+async fn until_taken_in(cluster: &LocalCluster, member: &str, times: usize) {
+    let began = Instant::now();
+    while log(cluster, member).matches("and votes again").count() < times {
+        assert!(began.elapsed() < START_LIMIT, "{}", log(cluster, member));
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
 }

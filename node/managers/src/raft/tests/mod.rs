@@ -9,6 +9,7 @@ mod membership;
 mod recover;
 mod set_back;
 mod store;
+mod taken_in;
 
 use std::path::Path;
 use std::time::Duration;

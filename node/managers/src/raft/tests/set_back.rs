@@ -5,7 +5,7 @@ use super::{LIMIT, bind, copy_folder};
 use crate::raft::leader_id::Proposer;
 use crate::raft::log::Log;
 use crate::raft::snapshot::{self, Header, Snapshots};
-use crate::raft::types::{Entry, LogId, SnapshotMeta};
+use crate::raft::types::{Entry, LogId, Membership, SnapshotMeta};
 use crate::raft::{Exclusion, folder};
 use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
@@ -16,43 +16,14 @@ use understudy_proto::{ClusterId, Revision};
 use understudy_protocol::tables::recovery::TablesVersion;
 use understudy_protocol::tables::{Command, Envelope, Tables};
 
-fn exclusion(cluster: &Cluster, id: u64) -> Option<Exclusion> {
+pub(super) fn exclusion(cluster: &Cluster, id: u64) -> Option<Exclusion> {
     cluster.group(id).exclusion().borrow().clone()
 }
 
-fn keep(cluster: &Cluster, id: u64) -> Arc<TempDir> {
+pub(super) fn keep(cluster: &Cluster, id: u64) -> Arc<TempDir> {
     let kept = tempfile::tempdir().unwrap();
     copy_folder(cluster.folders[&id].path(), kept.path());
     Arc::new(kept)
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_follower_that_lacks_what_it_acknowledged_is_refused_for_good() {
-    let mut cluster = Cluster::start(3).await;
-    let leader = cluster.leader().await;
-    let follower = cluster.other_than(leader);
-    cluster.put(leader, 1).await;
-    let folder = |of| {
-        let admission = cluster.group(leader).identity().admission();
-        admission.folder_of(of)
-    };
-    until("its folder is known", || !folder(follower).is_empty()).await;
-    cluster.kill(follower).await;
-    let kept = keep(&cluster, follower);
-    cluster.restart(follower).await;
-    cluster.put(leader, 2).await;
-    assert!(cluster.has(follower, 2).await);
-    cluster.kill(follower).await;
-    cluster.folders.insert(follower, kept);
-    cluster.restart(follower).await;
-    until("it is told", || exclusion(&cluster, follower).is_some()).await;
-    let Some(Exclusion::Replaced(why)) = exclusion(&cluster, follower) else {
-        panic!("{:?}", exclusion(&cluster, follower));
-    };
-    assert!(why.contains("set back"), "{why}");
-    cluster.put(leader, 3).await;
-    let removed = cluster.group(leader).remove_manager(follower, LIMIT);
-    removed.await.unwrap();
 }
 
 /// Their majority elects a leader that lacks what the third one has applied.
@@ -142,10 +113,11 @@ async fn write_log(place: &Path, term: u64, last: u64) {
 }
 
 fn write_snapshot(place: &Path, last: LogId) {
+    let alone = openraft::Membership::new_with_defaults(vec![[1].into()], []);
     let header = Header {
         meta: SnapshotMeta {
             last_log_id: Some(last),
-            ..SnapshotMeta::default()
+            last_membership: Membership::new(None, alone),
         },
         ever: Default::default(),
         terms: Default::default(),
@@ -187,13 +159,13 @@ async fn a_log_that_does_not_lead_up_to_its_snapshot_begins_anew_after_it() {
 }
 
 #[test]
-fn a_folder_in_use_without_its_log_is_refused_and_left_as_it_is() {
+fn the_only_managers_folder_without_its_log_is_refused_and_left_as_it_is() {
     let place = tempfile::tempdir().unwrap();
     let check = |has_cluster| {
         let opened = folder::open(place.path()).unwrap();
-        opened.check_log_is_there(place.path(), has_cluster)
+        opened.has_lost_its_log(place.path(), has_cluster, 1)
     };
-    check(false).unwrap();
+    assert!(!check(false).unwrap());
     check(true).unwrap_err();
     write_snapshot(place.path(), id(2, 5));
     for _ in 0..2 {
