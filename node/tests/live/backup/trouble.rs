@@ -79,6 +79,57 @@ async fn a_shard_whose_primary_dies_is_read_again() {
     assert_eq!(verified.status, 0, "{}", verified.stderr);
 }
 
+/// Whether their node answers or not: they may still be in its log, where no backup reads them.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_backup_names_the_shard_whose_cut_off_writes_have_not_come_back() {
+    let (mut cluster, folder) = real::cluster(1, 2, &[]).await;
+    let endpoints = cluster.endpoints();
+    let client = patient_client(endpoints.clone()).await.unwrap();
+    let policy = NamespacePolicy {
+        shards: 1,
+        copies: 2,
+        ..NamespacePolicy::default()
+    };
+    let made = client.cluster().create_namespace("n", policy, false).await;
+    made.unwrap();
+    wait_whole(&client, 2, START_LIMIT).await.unwrap();
+    let row = async || {
+        client
+            .cluster()
+            .shards(Some("n"))
+            .await
+            .unwrap()
+            .shards
+            .remove(0)
+    };
+    let until_cuts = async |open: bool| {
+        let began = Instant::now();
+        while row().await.open_cuts.is_empty() == open {
+            assert!(began.elapsed() < START_LIMIT, "{:?}", row().await);
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    let lacks = async |name: &str| {
+        let place = folder.path().join(name);
+        let args = ["backup", "create", place.to_str().unwrap(), "-o", "json"];
+        let made = run(&endpoints, &args).await;
+        assert_eq!(made.status, 0, "{}", made.stderr);
+        serde_json::from_str::<Value>(&made.stdout).unwrap()["lacks"].to_string()
+    };
+    client.namespace("n").put("k", "v").copies(1).await.unwrap();
+    let primary = primary_of(&client, row().await.shard).await;
+    cluster.kill(&primary).await.unwrap();
+    until_cuts(true).await;
+    let told = lacks("open").await;
+    assert!(told.contains("shard 0 of n waits for writes"), "{told}");
+
+    cluster.restart(&primary).unwrap();
+    until_cuts(false).await;
+    let told = lacks("closed").await;
+    assert!(!told.contains("waits for writes"), "{told}");
+}
+
 /// 64 sites with long names take 16 KiB, and all namespaces have to fit in 2 MiB.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]

@@ -109,11 +109,22 @@ impl<'a> Making<'a> {
                 self.progress
                     .tell(|| format!("shard {} of {count}", number + 1));
                 self.shard(shard).await?;
+                self.note_open_cut(shard);
                 self.note_failover(shard);
             }
         }
         self.tables().await?;
         self.check_whole()
+    }
+
+    /// A node gives what was cut off only when it has taken that out of its log, though it answers before.
+    fn note_open_cut(&mut self, listed: &v1::ShardInfo) {
+        if !listed.open_cuts.is_empty() {
+            self.manifest.lacks.push(format!(
+                "shard {} of {} waits for writes that a failover cut off; some of them may not be in the backup",
+                listed.index, listed.namespace
+            ));
+        }
     }
 
     /// What it cut off was not there yet when that was read, and is not in the shard any more.
