@@ -333,13 +333,15 @@ fn choose_mutant() {}
 
 /// More with `WALKS=10000`, one with `WALK=seed`.
 const WALKS: u64 = 100;
+/// Seeds of what is rare: a forced promotion leaves one copy too many.
+const RARE_WALKS: [u64; 4] = [207, 541, 1590, 1612];
 
 #[test]
 fn what_failovers_cut_off_comes_back_on_random_walks() {
     choose_mutant();
     let number = |name: &str| std::env::var(name).ok().and_then(|s| s.parse::<u64>().ok());
-    let walks = 0..number("WALKS").unwrap_or(WALKS);
-    for seed in number("WALK").map_or(walks, |seed| seed..seed + 1) {
+    let walks = (0..number("WALKS").unwrap_or(WALKS)).chain(RARE_WALKS);
+    for seed in number("WALK").map_or(walks.collect(), |seed| vec![seed]) {
         let mut walk = Walk::begin(seed).expect("it begins");
         let walked = walk.go(150);
         let story = || walk.story.join("\n");

@@ -722,6 +722,11 @@ impl Walk {
             let add = |copy| RowOp::AddJoining { copy, leaving };
             return self.dice.any(free).map(add);
         }
+        // A person chose a copy that was leaving, and another one had taken its place.
+        if row.full_copies().count() > self.copies {
+            let surplus = self.dice.any(row.secondaries.clone());
+            return surplus.map(|copy| RowOp::MarkLeaving { copy });
+        }
         None
     }
 
