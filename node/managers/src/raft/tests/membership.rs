@@ -1,7 +1,7 @@
 //! Who may join and leave: what answers at an address, who votes when, and changes that somebody left half done.
 
-use super::LIMIT;
 use super::group::{Cluster, Running, until};
+use super::{LIMIT, bind};
 use crate::raft::{GroupConfig, ManagerNode};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{EntryPayload, Membership};
@@ -257,4 +257,27 @@ async fn managers_that_all_got_other_addresses_find_each_other() {
         cluster.put(1, 2).await;
         assert!(cluster.has(size, 1).await && cluster.has(size, 2).await);
     }
+}
+
+/// openraft shows a new member a moment after it was written, most often while other entries are written too.
+#[tokio::test(flavor = "multi_thread")]
+async fn each_of_many_added_managers_votes_while_others_write() {
+    let mut cluster = Cluster::start(1).await;
+    let first = cluster.group(1).clone();
+    let writing = tokio::spawn(async move {
+        for sequence in 2_000_000.. {
+            let _ = first.propose(bind(sequence, "busy", "e"), LIMIT).await;
+        }
+    });
+    for id in 2..12 {
+        let listener = cluster.prepare(id).await;
+        cluster.run(id, listener).await;
+        let added = cluster.group(1).add_manager(id, cluster.node(id), LIMIT);
+        added.await.unwrap();
+        let managers = cluster.group(1).managers_now(LIMIT).await.unwrap();
+        assert!(managers.iter().any(|it| it.id == id && it.voter));
+        cluster.group(1).remove_manager(id, LIMIT).await.unwrap();
+        cluster.kill(id).await;
+    }
+    writing.abort();
 }
