@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 use understudy_client::Client;
 use understudy_proto::v1::namespace_policy::Mode;
 use understudy_proto::v1::objects_client::ObjectsClient;
-use understudy_proto::v1::{NamespacePolicy, ReadLevel, ReadRequest};
+use understudy_proto::v1::{ExecuteRequest, NamespacePolicy, Op, ReadLevel, ReadRequest, op};
 use understudy_tools::local_cluster::LocalCluster;
 use understudy_tools::local_cluster::ready::wait_whole;
 
@@ -110,6 +110,28 @@ async fn its_copies_answer(cluster: &LocalCluster, node: u64) {
     assert!(answer.objects[0].object.is_some());
 }
 
+/// As for a program that knows no other node.
+async fn it_passes_writes_on(cluster: &LocalCluster, client: &Client) {
+    let endpoint = cluster.member(VICTIM).unwrap().endpoint();
+    let mut at_it = ObjectsClient::connect(endpoint).await.unwrap();
+    let id = client.session().next_request_id();
+    let key = "nobody's".into();
+    let write = ExecuteRequest {
+        request_id: Some(understudy_ports::wire::request_id(id)),
+        namespace: NAMESPACE.to_string(),
+        ops: vec![Op {
+            kind: Some(op::Kind::Delete(op::Delete { key })),
+        }],
+        ..ExecuteRequest::default()
+    };
+    // It may not know the new primary yet.
+    let began = Instant::now();
+    while let Err(refused) = at_it.execute(write.clone()).await {
+        assert!(began.elapsed() < PATIENCE, "{refused}");
+        sleep(Duration::from_millis(200)).await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn a_node_with_a_full_disk_gives_its_primaries_away_and_takes_writes_again_with_room() {
@@ -183,6 +205,7 @@ async fn a_node_whose_disk_fails_gives_its_primaries_away_and_is_whole_again_on_
     assert!(writes_fail(&cluster, VICTIM).await, "its disk is broken");
     load.some_more(500).await;
     its_copies_answer(&cluster, node).await;
+    it_passes_writes_on(&cluster, &client).await;
 
     // The disk is sound again, and the process starts anew: what the disk lost it gets from the others.
     std::fs::remove_file(filler).unwrap();
