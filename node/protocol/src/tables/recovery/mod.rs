@@ -43,6 +43,8 @@ pub struct Recovered {
 /// Everything that answered, by node.
 struct Inventories<'a> {
     stores: BTreeMap<NodeId, &'a Inventory>,
+    /// The newest tables, and who told them. They count also if that store does not: the managers agreed on them.
+    newest: Option<(NodeId, &'a KnownTables)>,
     /// Nodes of the tables that did not answer.
     missing: BTreeSet<NodeId>,
     /// A process that runs knows the newest change of a row: none changed since in a way that it could hear of.
@@ -60,10 +62,11 @@ impl<'a> Inventories<'a> {
     /// and have epochs and writes of which nobody else knows. So the store counts that the newest tables name. Another one counts only if
     /// no tables knew it, for then it came after them. A node that was removed does not count at all: its name may be another's by now.
     fn new(found: &'a [Inventory], folder: &Tables) -> Inventories<'a> {
-        let newest = found.iter().filter_map(|found| found.tables.as_ref());
-        let newest = newest.max_by_key(|known| known.version());
-        let nodes: Vec<&NodeRow> = match newest.filter(|it| it.version() > folder.version()) {
-            Some(known) => known.nodes.iter().collect(),
+        let told = |it: &'a Inventory| Some((it.node?, it.tables.as_ref()?));
+        let told = || found.iter().filter_map(told);
+        let newest = told().max_by_key(|(node, known)| (known.version(), *node));
+        let nodes: Vec<&NodeRow> = match newest.filter(|(_, it)| it.version() > folder.version()) {
+            Some((_, known)) => known.nodes.iter().collect(),
             None => folder.nodes().collect(),
         };
         let named: BTreeSet<CopyId> = nodes.iter().map(|node| node.copy()).collect();
@@ -91,14 +94,14 @@ impl<'a> Inventories<'a> {
                 stores.insert(node, inventory);
             }
         }
-        let tables = stores.values().filter_map(|found| found.tables.as_ref());
-        let newest = tables.map(KnownTables::naming_revision).max();
+        let changed = told().map(|(_, known)| known.naming_revision()).max();
         let followed = stores.values().filter(|found| found.follows);
         let followed = followed.filter_map(|found| Some(found.tables.as_ref()?.revision));
         let followed = followed.max();
         Inventories {
-            current: followed.is_some() && followed >= newest.max(Some(folder.naming.revision)),
+            current: followed.is_some() && followed >= changed.max(Some(folder.naming.revision)),
             stores,
+            newest,
             missing: BTreeSet::new(),
             all: false,
             strict: false,
@@ -108,11 +111,7 @@ impl<'a> Inventories<'a> {
 
     /// The last one that a node has heard of.
     fn newest_recovery(&self) -> u64 {
-        let tables = self
-            .stores
-            .values()
-            .filter_map(|found| found.tables.as_ref());
-        tables.map(|known| known.recovery).max().unwrap_or_default()
+        self.newest.map_or(0, |(_, known)| known.recovery)
     }
 
     fn has_store(&self, copy: CopyId) -> bool {
@@ -200,9 +199,7 @@ impl Tables {
 
     /// What a node followed is what the managers agreed on, and whole as of its revision.
     fn take_over_newest(&mut self, found: &Inventories) -> Option<(NodeId, Revision)> {
-        let known = found.stores.iter();
-        let known = known.filter_map(|(node, found)| Some((node, found.tables.as_ref()?)));
-        let (node, known) = known.max_by_key(|(_, known)| known.version())?;
+        let (node, known) = found.newest?;
         if known.version() <= self.version() {
             return None;
         }
@@ -220,7 +217,7 @@ impl Tables {
             self.access = access.clone();
         }
         self.take_over_sessions(known);
-        Some((*node, known.revision))
+        Some((node, known.revision))
     }
 
     /// What was allowed once may be on any disk. `folder`: the level of the manager's own tables.

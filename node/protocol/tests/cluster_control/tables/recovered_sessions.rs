@@ -1,6 +1,6 @@
 //! Sessions after a recovery of the managers: none is open again whose requests a shard has forgotten, for they would run a second time.
 
-use super::recovery::{MANAGERS, NOW, holds, known, placed, recovered, runs};
+use super::recovery::{MANAGERS, NOW, create, holds, known, placed, recovered, runs};
 use super::{TablesHarness, registration};
 use understudy_proto::ids::*;
 use understudy_protocol::tables::recovery::*;
@@ -97,4 +97,30 @@ fn all_sessions_end_when_a_missing_store_comes_back_that_forgot_by_tables_that_n
     starts(&mut harness, 2, "b", forgot_by);
     starts(&mut harness, 1, "c", forgot_by);
     assert!(is_accepted(&mut harness, new), "sessions end once for that");
+}
+
+/// n3 was down for long, n1 and n2 are lost with the managers. The machine of n4 starts, whose last tables show its own removal.
+#[test]
+fn the_newest_tables_count_though_only_a_removed_node_has_them() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+    harness.clock(NOW - 10_000).unwrap();
+    let removed = harness.register("n4", 4, "a").unwrap();
+    let (client, node) = (ClientId::from_parts(NOW - 9_000, 1), removed.node);
+    assert!(is_accepted(&mut harness, client));
+    let folder = harness.tables.clone();
+    harness.run(Command::CloseSession { client }).unwrap();
+    let forgot_by = harness.tables.revision();
+    let made = create(&mut harness, "later", ReplicationMode::Lazy);
+    harness.run(Command::RemoveNode { node }).unwrap();
+    let found = [(nodes[2], &folder), (removed, &harness.tables)];
+    let found = found.map(|(process, tables)| Inventory {
+        tables: Some(known(tables)),
+        ..holds(process, shard, (1, 9))
+    });
+    harness.tables = recover(folder, &found, MANAGERS, NOW).unwrap().tables;
+
+    starts(&mut harness, 1, "b", forgot_by);
+    assert!(!is_accepted(&mut harness, client), "it would run twice");
+    assert!(harness.tables.shard(made).is_some());
+    assert_eq!(harness.tables.node(node).unwrap().state, NodeState::Removed);
 }
