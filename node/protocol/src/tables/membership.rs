@@ -199,6 +199,13 @@ impl Membership {
             let fresh = new_row(self.last_id, r);
             return Ok((fresh, true));
         };
+        // Its process would end at the answer, and the row would no longer name the store that has the node's copies.
+        if let Some(id) = r.node.filter(|id| strict && *id != old.id) {
+            let (name, other) = (&r.name, old.id);
+            return Err(super::refusal::not_allowed(&format!(
+                "this data folder is of node {id}, and {name} is node {other}: choose another name, or start with an empty folder"
+            )));
+        }
         let same_process = old.store == r.store && old.launch == r.launch && !r.launch.0.is_empty();
         if same_process && old.ended < old.incarnation {
             return Ok((old, false));

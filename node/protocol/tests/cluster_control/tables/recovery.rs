@@ -655,3 +655,30 @@ fn a_missing_node_that_no_table_knew_comes_back_under_its_id() {
     assert_ne!(starts("n5", 5, joined.node).node, joined.node);
     assert_ne!(starts("n6", 6, NodeId(1 << 40)).node, NodeId(1 << 40));
 }
+
+/// Another machine got the name of n4, which no table knew. The old one comes back and tries again and again, also while the new one is down.
+#[test]
+fn a_folder_does_not_take_the_place_of_a_node_with_another_id() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+    let folder = harness.tables.clone();
+    let old = harness.register("n4", 4, "a").unwrap();
+    let found = [runs(nodes[2], shard, (1, 9), &folder)];
+    harness.tables = recover(folder, &found, MANAGERS, NOW).unwrap().tables;
+    let new = harness.register("n4", 44, "a").unwrap();
+    let down = Command::SetNodeState {
+        node: new.node,
+        revision: harness.tables.node(new.node).unwrap().revision,
+        state: NodeState::Down,
+    };
+    harness.run(down).unwrap();
+    let called = |name| Registration {
+        node: Some(old.node),
+        ..registration(name, 4, "b")
+    };
+    let taken = harness.register_as(called("n4"));
+    let why = taken.unwrap_err().to_string();
+    assert!(why.contains("choose another name"), "{why}");
+    assert_eq!(harness.tables.process_of(new.copy()), Some(new));
+    let renamed = harness.register_as(called("n4-old")).unwrap();
+    assert_eq!(renamed.copy(), old.copy());
+}
