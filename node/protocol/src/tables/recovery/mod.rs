@@ -238,16 +238,24 @@ impl Tables {
         Ok(())
     }
 
-    /// Every node as its store says it is, and whoever joined since.
+    /// Every node as its store says it is, and whoever joined since. A node of the tables keeps its name, whatever its process calls itself
+    /// before managers answer. Of two nodes with one name the one with the higher id came later.
     fn take_in_nodes(&mut self, found: &mut Inventories, report: &mut RecoveryReport) {
         for (id, inventory) in &found.stores {
             let Some(registration) = &inventory.registration else {
                 continue;
             };
             let nodes = &mut self.membership.nodes;
+            let is_new = !nodes.contains_key(id);
+            let has_name = |other: &NodeRow| {
+                is_new && other.name == registration.name && other.state != NodeState::Removed
+            };
+            if nodes.range(id..).any(|(_, later)| has_name(later)) {
+                continue;
+            }
             for other in nodes.values_mut() {
                 // The name was given to another node since, or the store was.
-                let same = other.name == registration.name || other.store == inventory.store;
+                let same = has_name(other) || other.store == inventory.store;
                 if other.id != *id && same {
                     other.state = NodeState::Removed;
                 }

@@ -682,3 +682,31 @@ fn a_folder_does_not_take_the_place_of_a_node_with_another_id() {
     let renamed = harness.register_as(called("n4-old")).unwrap();
     assert_eq!(renamed.copy(), old.copy());
 }
+
+/// The disk of n2 was moved into the machine of n1. Without a setting it bears that machine's name, until managers tell it its own.
+#[test]
+fn a_folder_that_waits_under_the_name_of_another_node_does_not_remove_that_one() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+    let mut found: Vec<_> = nodes.iter().map(|n| holds(*n, shard, (1, 9))).collect();
+    found[1].registration = Some(registration("n1", 2, "b"));
+    harness.tables = recovered(&harness, &found).tables;
+    let again = harness.register("n1", 1, "b").unwrap();
+    assert_eq!(again.copy(), nodes[0].copy());
+    let moved = harness.register("n2", 2, "b").unwrap();
+    assert_eq!(moved.copy(), nodes[1].copy());
+}
+
+/// The first recovery did not know n4, and another machine got its name. The old one answers at the second.
+#[test]
+fn a_node_that_was_left_out_does_not_remove_the_one_that_has_its_name_now() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+    let folder = harness.tables.clone();
+    let old = harness.register("n4", 4, "a").unwrap();
+    let found = [runs(nodes[2], shard, (1, 9), &folder)];
+    harness.tables = recover(folder, &found, MANAGERS, NOW).unwrap().tables;
+    let new = harness.register("n4", 44, "a").unwrap();
+    let found = [holds(nodes[2], shard, (1, 9)), holds(old, shard, (1, 9))];
+    harness.tables = recovered(&harness, &found).tables;
+    let again = harness.register("n4", 44, "b").unwrap();
+    assert_eq!(again.copy(), new.copy());
+}
