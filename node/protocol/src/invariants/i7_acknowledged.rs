@@ -18,7 +18,8 @@
 //!    does not count. It asks for a copy only while its log has all that the copy lacks, and counts it from before it asks. The other
 //!    copies trim what the primary did.
 //! 3. So the promoted copy, a candidate, lacks nothing that was trimmed anywhere. What it lacks is past the cut, in the logs of others. Of
-//!    those that were sealed it is the most advanced (I14); all others are in the open cut.
+//!    those that were sealed it is the most advanced (I14); all others are in the open cut. Only where a cut lists the promoted copy
+//!    can a sealed one be of another branch, and then the new cut lists that, too.
 //! 4. While a cut is open, nobody trims what comes after it, and nothing is lost on the way back (`shard/local/orphans.rs`,
 //!    `shard/primary/reconcile.rs`).
 //!

@@ -11,7 +11,7 @@
 
 use super::membership::NodeState;
 use super::refusal::{Refusal, not_allowed};
-use super::row::{Begun, ShardRow};
+use super::row::{Begun, ShardRow, Surroundings};
 use super::state::Tables;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -65,21 +65,24 @@ impl ShardRow {
     }
 
     /// The stores that the cut of the begun failover lists. After a forced one a sealed copy may have more than the promoted
-    /// one, too.
+    /// one, too. So it may where an older cut lists the promoted one: that may have gone further on another branch.
     pub(super) fn cut_stores(
         &self,
         promoted: CopyId,
         sealed: &BTreeSet<CopyId>,
-        lost: &BTreeSet<CopyId>,
+        around: Surroundings,
     ) -> BTreeSet<CopyId> {
         let forced = self.forcing().is_some();
+        let may_part = around.strict && self.cut_lists(promoted);
+        let may_have_more =
+            |copy: &CopyId| !sealed.contains(copy) || (may_part && *copy != promoted);
         let listed = |copy: &CopyId| match forced {
             true => *copy != promoted,
             // What an in_sync shard cuts off was never acknowledged, unless the tables have forgotten who is in its set.
-            false => (!self.is_in_sync() || self.is_uncertain()) && !sealed.contains(copy),
+            false => (!self.is_in_sync() || self.is_uncertain()) && may_have_more(copy),
         };
-        let stores = self.copies().filter(|c| listed(c) && !lost.contains(c));
-        stores.collect()
+        let stores = self.copies().filter(|c| listed(c));
+        stores.filter(|c| !around.lost.contains(c)).collect()
     }
 
     /// A person's choice is carried out. Members stay candidates because they have everything that was committed; but those that a recovery

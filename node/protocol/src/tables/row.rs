@@ -23,7 +23,7 @@ pub struct OpenCut {
     pub new_epoch: Epoch,
     /// The last record that the logs of these stores certainly share with the primary's.
     pub cut: LogPosition,
-    /// The stores that were not sealed for the new epoch and did not come back yet. Never empty.
+    /// The stores that may have what the promoted copy lacked, and did not come back yet. Never empty.
     pub stores: BTreeSet<CopyId>,
 }
 
@@ -172,7 +172,7 @@ impl ShardRow {
 
     /// Makes the change, or says why it does not fit the row as it is.
     pub(super) fn change(&mut self, op: &RowOp, around: Surroundings) -> Result<(), Refusal> {
-        let Surroundings { lost, present, .. } = around;
+        let present = around.present;
         match op {
             RowOp::Place {
                 primary,
@@ -188,7 +188,7 @@ impl ShardRow {
                 if !around.strict && self.joining.contains(&promoted.copy()) {
                     return Err(not_allowed("a copy that joins is not promoted"));
                 }
-                self.promote(*epoch, *promoted, *last, sealed, lost)?;
+                self.promote(*epoch, *promoted, *last, sealed, around)?;
                 if around.strict && self.is_in_sync() {
                     self.min_in_sync = around.min_in_sync;
                 }
@@ -255,7 +255,7 @@ impl ShardRow {
         promoted: ProcessId,
         last: LogPosition,
         sealed: &BTreeSet<CopyId>,
-        lost: &BTreeSet<CopyId>,
+        around: Surroundings,
     ) -> Result<(), Refusal> {
         if self.begun.map(|b| b.epoch) != Some(epoch) {
             return Err(not_allowed("no failover to that epoch has begun"));
@@ -268,7 +268,7 @@ impl ShardRow {
             return Err(not_allowed("the chosen copy has less than was shown"));
         }
         assert!(epoch > self.epoch, "epoch {epoch} after {}", self.epoch);
-        self.open_cut(epoch, last, self.cut_stores(copy, sealed, lost));
+        self.open_cut(epoch, last, self.cut_stores(copy, sealed, around));
         self.note_forced(epoch);
         self.forget_guessed_set();
         let old = self.primary.map(ProcessId::copy).filter(|c| *c != copy);

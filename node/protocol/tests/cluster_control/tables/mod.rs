@@ -265,6 +265,45 @@ fn a_cut_is_where_the_logs_part() {
     assert_eq!(fail_over(4, 1, at(2, 7), &[1, 2]), [at(1, 4); 3]);
 }
 
+/// A copy follows a primary, and leaves its cut before it has the epoch start. Then one of another branch is promoted, whose log goes
+/// further and lacks what this one has. Without a cut that waits for it, its write would come back when the outcome is forgotten.
+#[test]
+fn a_cut_lists_sealed_copies_when_the_promoted_one_may_be_of_another_branch() {
+    let mut harness = TablesHarness::default();
+    let (shard, nodes) = harness.place(NamespaceSettings::default(), 3);
+    let (to, membership) = (FeatureLevel::KNOWN, harness.tables.membership_revision());
+    let _ = harness.run(Command::RaiseFeatureLevel { to, membership });
+    // The copies that are listed after the failover. Then all that were sealed follow.
+    let mut fail_over = |epoch: u64, last, sealed: &[usize]| {
+        let (epoch, preferred) = (Epoch(epoch), None);
+        let begin = RowOp::BeginFailover { epoch, preferred };
+        harness.change(shard, begin).unwrap();
+        let copies = sealed.iter().map(|node| nodes[*node].copy());
+        let promote = RowOp::Promote {
+            epoch,
+            promoted: nodes[sealed[0]],
+            last,
+            sealed: copies.clone().collect(),
+        };
+        harness.change(shard, promote).unwrap();
+        let row = harness.tables.shard(shard).unwrap().clone();
+        for copy in copies.filter(|copy| row.cut_lists(*copy)) {
+            let followed = epoch;
+            let close = RowOp::CloseCuts { copy, followed };
+            harness.change(shard, close).unwrap();
+        }
+        [0, 1, 2].map(|node| row.cut_lists(nodes[node].copy()))
+    };
+    let at = LogPosition::new;
+    // The first and the third have 1.2, and the second goes on without it.
+    assert_eq!(fail_over(2, at(1, 1), &[1]), [true, false, true]);
+    assert_eq!(fail_over(3, at(1, 2), &[0, 2]), [true; 3]);
+    // The third is still at 1.2.
+    assert_eq!(fail_over(4, at(2, 2), &[1, 2]), [true; 3]);
+    // Of one branch: who was sealed has nothing that the promoted one lacks.
+    assert_eq!(fail_over(5, at(4, 3), &[1, 2]), [true, false, false]);
+}
+
 #[test]
 fn a_removed_node_stays_out_with_its_store_and_takes_no_copy() {
     let (mut harness, _, _) = placed();
