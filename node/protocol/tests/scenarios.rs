@@ -77,6 +77,7 @@ stories! {
     a_broken_primary_gives_back_and_begins_anew
     a_full_disk_takes_deletes
     a_conflict_stays_while_its_resolution_waits_for_consent
+    nobody_is_asked_about_a_conflict_alone
     a_level_is_heard_of_by_one_copy_after_the_other
     a_lease_that_was_given_up_stays_so
     a_scrub_finds_what_a_copy_lost

@@ -204,7 +204,10 @@ impl Reader<'_> {
         for (key, object) in self.objects(OPEN_PREFIX)? {
             let (update, kept) = OpenUpdate::of_object(&key, &object).ok()?;
             let scope = &self.request.scope;
-            let changes = kept.objects.into_iter().filter(|(key, _)| scope.holds(key));
+            let changes = kept
+                .objects
+                .into_iter()
+                .filter(|(key, _)| !is_reserved(key) && scope.holds(key));
             let changes: Vec<_> = changes.collect();
             if !changes.is_empty() {
                 open.push(Offer {

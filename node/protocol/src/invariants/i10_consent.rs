@@ -152,7 +152,8 @@ impl Consents {
         }
         if let Some(ConsentEvent::Opened(update, opened)) = event {
             let keys: BTreeSet<Bytes> = opened.objects.into_iter().map(|(key, _)| key).collect();
-            let concerned = |scope: &Scope| keys.iter().any(|key| scope.holds(key));
+            let concerned =
+                |scope: &Scope| keys.iter().any(|key| !is_reserved(key) && scope.holds(key));
             let asked = state
                 .subscribers
                 .iter()

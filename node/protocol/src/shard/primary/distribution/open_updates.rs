@@ -6,7 +6,7 @@ use super::prefixes::Prefixes;
 use super::subscribers::Subscribers;
 use crate::consent::{Consent, OpenUpdate};
 use crate::declined::{DeclineCause, Declined, Refusal};
-use crate::record::conflict::{conflict_key, is_reserved, parse_conflict_key};
+use crate::record::conflict::{conflict_key, parse_conflict_key};
 use crate::request::{Op, Precondition, Request};
 use crate::shard::effect::{Caller, Effect};
 use crate::shard::primary::answers::ReplyTo;
@@ -134,8 +134,7 @@ impl OpenUpdates {
         let keys: Vec<&Bytes> = request.ops.iter().map(Op::key).chain(tested).collect();
         let collides = |open: &Open| {
             // A conflict is in nobody's scope, but an open update may resolve it.
-            let is_shown = |key: &Bytes| !is_reserved(key) && open.scopes.holds(key);
-            let written = |key: &&Bytes| open.keys.contains(*key) || is_shown(key);
+            let written = |key: &&Bytes| open.keys.contains(*key) || open.scopes.holds(key);
             let changed = |key: &&Bytes| open.writes.contains(*key);
             writes.iter().any(written) || (opens && keys.iter().any(changed))
         };

@@ -1,5 +1,6 @@
 //! Key prefixes of many scopes together, to tell at once whether a key is in one of them.
 
+use crate::record::conflict::is_reserved;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use understudy_proto::large_file::is_apart;
@@ -35,8 +36,13 @@ impl Prefixes {
 
     pub fn holds(&self, key: &[u8]) -> bool {
         let mut lengths = self.lengths.range(..=key.len());
-        !is_apart(key) && lengths.any(|at| self.prefixes.contains(&key[..*at]))
+        is_shown(key) && lengths.any(|at| self.prefixes.contains(&key[..*at]))
     }
+}
+
+/// Conflicts and parts of large files are in nobody's scope.
+fn is_shown(key: &[u8]) -> bool {
+    !is_reserved(key) && !is_apart(key)
 }
 
 /// Whether one of the keys, which are in their order, is in the scope.
@@ -46,7 +52,7 @@ pub fn concerns(keys: &[Bytes], scope: &Scope) -> bool {
         let mut within = keys[first..]
             .iter()
             .take_while(|key| key.starts_with(prefix));
-        within.any(|key| !is_apart(key))
+        within.any(|key| is_shown(key))
     })
 }
 

@@ -18,6 +18,7 @@ use understudy_proto::scope::Scope;
 use understudy_proto::v1::subscribe_response::Update;
 use understudy_proto::{LogPosition, RequestId, ShardId, SubscriberId};
 use understudy_protocol::consent::{ConsentEvent, OpenUpdate};
+use understudy_protocol::record::conflict::is_reserved;
 use understudy_protocol::store::StoreError;
 use understudy_store::storage::{self, CatchUp, Database, Has};
 
@@ -229,11 +230,45 @@ fn change(change: storage::Change) -> Change {
 }
 
 fn offer(name: (RequestId, LogPosition), open: OpenUpdate) -> Arc<Offer> {
-    let objects = open.objects.into_iter();
+    // The conflict that an update resolves is nothing that a subscriber has.
+    let objects = open
+        .objects
+        .into_iter()
+        .filter(|(key, _)| !is_reserved(key));
     let objects = objects.map(|(key, state)| {
         let object = wire::offer_object(&key, state);
         (key, object)
     });
     let time = Duration::from_millis(open.consent.time.as_millis());
     Arc::new(Offer::new(name, time, objects.collect()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use understudy_proto::{ClientId, Sequence};
+    use understudy_protocol::consent::Consent;
+    use understudy_protocol::record::conflict::conflict_key;
+
+    #[test]
+    fn who_wants_all_keys_is_offered_no_conflict() {
+        let id = RequestId {
+            client: ClientId(1),
+            sequence: Sequence(1),
+        };
+        let at = LogPosition::new(1, 4);
+        let open = OpenUpdate {
+            fingerprint: 0,
+            ops: Vec::new(),
+            preconditions: Vec::new(),
+            consent: Consent {
+                time: understudy_protocol::time::Duration::from_millis(5_000),
+                willing: false,
+            },
+            objects: vec![("x".into(), None), (conflict_key(id, at), None)],
+        };
+        let all = Scope::new([Bytes::new()]).unwrap();
+        let offered = offer((id, at), open).within(&all).unwrap();
+        assert_eq!(offered.deleted, [Bytes::from("x")]);
+    }
 }
