@@ -74,6 +74,7 @@ macro_rules! stories {
 
 stories! {
     a_broken_copy_begins_anew
+    a_subscriber_that_was_cut_off_is_no_conflict
     a_broken_primary_gives_back_and_begins_anew
     a_full_disk_takes_deletes
     a_conflict_stays_while_its_resolution_waits_for_consent

@@ -342,7 +342,7 @@ impl LocalCopy {
         LogPosition { epoch, version }
     }
 
-    /// `None`: the record itself was saved, and tells more.
+    /// `None`: the record itself was saved, and tells more. Or a primary wrote it for itself, about a subscriber or an open update.
     fn with_object(
         &self,
         context: &Context<'_>,
@@ -356,14 +356,14 @@ impl LocalCopy {
             let conflict = Conflict::of_object(object).ok()?;
             return Some(self.conflict_at(context, pair, conflict));
         }
+        if is_reserved(key) {
+            return None;
+        }
         let mut conflict = match known.map(|record| record.body) {
             None => self.lost(context, pair, request, None),
             Some(Body::Conflict(body)) => body.conflict,
             Some(_) => return None,
         };
-        if is_reserved(key) {
-            return Some(self.conflict_at(context, pair, conflict));
-        }
         let cut_off = &mut conflict.cut_off.body;
         // After a crash it may have been saved already.
         if cut_off.changes.iter().all(|change| change.key != *key) {
