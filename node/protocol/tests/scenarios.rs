@@ -38,7 +38,7 @@
 //! | `settle` | disks and network do all that is left to do |
 //! | `time 100`, `tick n1` | 100 ms pass; n1 (without a name everybody) looks at its clock |
 //! | `crash n1 keep=1`, `start n1` | the process dies with one unsynced batch on the disk; it starts again |
-//! | `lose n2 x`, `alter n2 x`, `garble n2 x` | on the disk of n2 the object x is gone, has another value, cannot be read. `garble n2 1.4`: nor can the record 1.4; with `staged=1` that of a delta or a full copy |
+//! | `lose n2 x`, `alter n2 x`, `garble n2 x` | on the disk of n2 the object x is gone, has another value, cannot be read. `garble n2 1.4`: nor can the record 1.4; with `staged=1` that of a delta or a full copy. `garble n2 subscriber=s1`: nor can what is kept of s1 |
 //! | `again n2` | the process opens a broken copy again |
 //! | `room short left=90000 n1` | less than the reserve is free, and what frees room may write so many bytes. Also `tight`, `enough` |
 //! | `scrub n1 after=x bytes=100 within=1000` | the primary compares a page of its objects |
@@ -82,6 +82,8 @@ stories! {
     a_level_is_heard_of_by_one_copy_after_the_other
     a_lease_that_was_given_up_stays_so
     a_scrub_finds_what_a_copy_lost
+    an_only_copy_goes_on_where_consent_meets_damage
+    an_only_copy_is_read_though_it_cannot_read_a_subscriber
     two_copies_agree_against_their_primary
     a_chain_of_failovers
     a_clean_hand_over

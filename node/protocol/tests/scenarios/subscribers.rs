@@ -6,7 +6,7 @@ use super::world::World;
 use bytes::Bytes;
 use understudy_proto::SubscriberId;
 use understudy_proto::scope::Scope;
-use understudy_protocol::consent::Subscriber;
+use understudy_protocol::consent::{Subscriber, subscriber_key};
 use understudy_protocol::shard::effect::{Input, SubscriberCall};
 use understudy_protocol::shard::subscriber_call::{ConsentAnswer, SubscriberRequest};
 use understudy_protocol::time::Duration;
@@ -86,6 +86,11 @@ impl World {
         let caller = self.call(name.to_string(), None);
         self.step(node, Input::Subscriber(SubscriberCall { caller, asks }))
     }
+}
+
+/// Under which the subscriber `s3` is kept.
+pub(super) fn key_of(text: &str) -> Parsed<Bytes> {
+    subscriber(text).map(subscriber_key)
 }
 
 /// `s3`.

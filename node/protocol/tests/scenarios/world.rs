@@ -378,7 +378,10 @@ impl World {
     /// Behind the back of the copy.
     fn damage(&mut self, words: &mut Words, how: Damage) -> Parsed<()> {
         let node = words.next_node()?;
-        let key = Bytes::copy_from_slice(words.next("a key")?.as_bytes());
+        let key = match words.option("subscriber") {
+            Some(name) => super::subscribers::key_of(name)?,
+            None => Bytes::copy_from_slice(words.next("a key")?.as_bytes()),
+        };
         let machine = self.machine_mut(node)?;
         let generation = machine.generation()?;
         let generation = generation + words.number_option("staged")?.unwrap_or(0);

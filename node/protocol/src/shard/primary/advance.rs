@@ -69,7 +69,8 @@ impl Primary {
     }
 
     fn serve(&mut self, local: &mut LocalCopy, context: &Context<'_>) -> Result<(), StoreError> {
-        self.distribution.load(local, context)?;
+        let loaded = self.distribution.load(local, context);
+        loaded.or_else(|error| local.endures(error))?;
         self.serving = true;
         local.follows(self.epoch());
         Ok(())

@@ -4,7 +4,7 @@ use super::answers::{LoggedAnswer, ReplyTo};
 use super::distribution::{self, Distribution};
 use super::{Primary, write};
 use crate::shard::effect::{Context, Effect, ScrubPage, SubscriberCall, Write};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::{LocalCopy, storage_failure};
 use crate::shard::subscriber_call::DistributionReport;
 use crate::store::StoreError;
 use crate::time::Instant;
@@ -105,7 +105,10 @@ impl Primary {
             distribution::refuse(call.caller, failure, out);
             return Ok(());
         }
-        self.distribution.load(local, context)?;
+        if let Err(error) = self.distribution.load(local, context) {
+            distribution::refuse(call.caller, storage_failure(&error), out);
+            return local.endures(error);
+        }
         self.distribution.on_call(context, call, out);
         self.decide(local, context, out)?;
         self.answer(local, context, out);

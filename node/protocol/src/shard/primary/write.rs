@@ -45,7 +45,7 @@ pub fn run(
     write: Write,
     out: &mut Vec<Effect>,
 ) -> Result<Option<LoggedAnswer>, StoreError> {
-    let (caller, asks_consent) = (write.caller, write.consent.is_some());
+    let caller = write.caller;
     match decide(local, context, parts, write, out) {
         Ok(Ok(answered)) => Ok(answered),
         Ok(Err(failure)) => {
@@ -54,11 +54,8 @@ pub fn run(
         }
         Err(error) => {
             refuse(caller, storage_failure(&error), out);
-            // Without consent all is read before anything changes.
-            match asks_consent {
-                true => Err(error),
-                false => local.endures(error).map(|()| None),
-            }
+            // For each record all is read before anything changes.
+            local.endures(error).map(|()| None)
         }
     }
 }
@@ -79,6 +76,9 @@ fn decide(
     } = parts;
     let request = &write.request;
     let known = expiry.entry(local, context, request.id)?;
+    if known.is_none() {
+        distribution.check_readable()?;
+    }
     let answered = match known {
         Some((batch, entry)) => earlier(local, context, tracker, request, batch, entry)?,
         None => match distribution.join(&write) {

@@ -21,6 +21,12 @@
 //! A conflict that the update resolves is among what it tested. What a failover cut off waits likewise. So what was offered is what is
 //! applied. A new primary reads from its objects who subscribes and what is open, asks everybody again, and gives the time once more. Its
 //! copies hear of a commit at once.
+//!
+//! # Damage
+//!
+//! A damaged primary is the only copy that can serve, so it goes on. If it cannot read who subscribes or what is open, it cannot tell what may
+//! be written: it serves reads and repeated requests, and takes nothing new. An accepted update whose objects it cannot read stays open, until
+//! somebody cancels it or a sound primary decides it.
 
 mod open_updates;
 mod prefixes;
@@ -57,6 +63,8 @@ use understudy_proto::{LogPosition, RequestId, SubscriberId};
 pub struct Distribution {
     /// What the log has of it was read.
     known: bool,
+    /// Why it cannot be.
+    unreadable: Option<StoreError>,
     subscribers: Subscribers,
     open: OpenUpdates,
     /// Replies that wait until a record is committed, with the batch that carries it.
@@ -83,6 +91,20 @@ impl Distribution {
         if self.known || !context.clients.is_distribution(local.shard()) {
             return Ok(());
         }
+        self.check_readable()?;
+        self.read(local, context).inspect_err(|error| {
+            self.subscribers = Subscribers::default();
+            self.open = OpenUpdates::default();
+            self.unreadable = Some(error.clone());
+        })
+    }
+
+    /// Fails if nobody can tell who subscribes and what is open.
+    pub fn check_readable(&self) -> Result<(), StoreError> {
+        self.unreadable.clone().map_or(Ok(()), Err)
+    }
+
+    fn read(&mut self, local: &LocalCopy, context: &Context<'_>) -> Result<(), StoreError> {
         let corrupt = |malformed| StoreError::Corrupt(format!("{}: {malformed}", local.shard()));
         for (key, object) in local.committed_with_prefix(context, SUBSCRIBER_PREFIX)? {
             let (id, subscriber) = Subscriber::of_object(&key, &object).map_err(corrupt)?;
@@ -260,7 +282,7 @@ impl Distribution {
     pub fn holds_back(&self, orphan: &Record) -> bool {
         let written = orphan.changes().iter().filter(|change| change.is_write());
         let written = written.map(|change| &change.key);
-        self.open.holds_back(orphan.request_id(), written)
+        self.unreadable.is_some() || self.open.holds_back(orphan.request_id(), written)
     }
 
     /// Opens an update that somebody has to consent to.
@@ -341,8 +363,15 @@ impl Distribution {
     ) -> Result<Option<Outcomes>, StoreError> {
         let room = context.stored.room();
         while let Some(decided) = self.open.next_decided(&self.subscribers, room, context.now) {
-            let update = decided.update;
-            let (body, written) = outcome(local, context, log, decided)?;
+            let (update, is_accepted) = (decided.update, decided.declined.is_none());
+            let (body, written) = match outcome(local, context, log, decided) {
+                Err(error) if is_accepted => {
+                    local.endures(error)?;
+                    self.open.set_aside(update);
+                    continue;
+                }
+                outcome => outcome?,
+            };
             if let Room::Short { left } = room {
                 let needs = room_for_outcome(&body).unwrap_or(u64::MAX);
                 if needs > left {

@@ -40,6 +40,8 @@ struct Open {
     cancelled: bool,
     /// So much has to be left on a nearly full disk for its outcome, as far as that was tried; `u64::MAX`: there has to be room.
     needs: u64,
+    /// It cannot take effect here, for something that it needs is damaged.
+    set_aside: bool,
     /// Who waits for the outcome, and whether it asked for the update again.
     callers: Vec<(ReplyTo, bool)>,
     /// Who cancelled it.
@@ -103,6 +105,7 @@ impl OpenUpdates {
             refused: 0,
             cancelled: false,
             needs: 0,
+            set_aside: false,
             callers: Vec::new(),
             cancelled_by: Vec::new(),
         };
@@ -237,7 +240,9 @@ impl OpenUpdates {
         };
         let mut open = self.0.iter().filter(|(_, open)| has_room(open));
         open.find_map(|(update, open)| {
-            let verdict = open.verdict(now)?;
+            let verdict = open
+                .verdict(now)
+                .filter(|it| it.is_err() || !open.set_aside)?;
             Some(Decided {
                 update: *update,
                 declined: verdict.err().map(|cause| open.declined(cause, subscribers)),
@@ -249,6 +254,12 @@ impl OpenUpdates {
     pub fn put_off(&mut self, update: RequestId, needs: u64) {
         let open = self.0.get_mut(&update).expect("it was just decided");
         open.needs = needs;
+    }
+
+    /// It cannot take effect at this primary.
+    pub fn set_aside(&mut self, update: RequestId) {
+        let open = self.0.get_mut(&update).expect("it was just decided");
+        open.set_aside = true;
     }
 
     /// Its outcome is logged.
@@ -267,6 +278,9 @@ impl OpenUpdates {
             open.callers.retain(|(reply_to, _)| {
                 let failure = || {
                     let why = match needs {
+                        _ if open.set_aside => {
+                            "the update waits for a copy that is not damaged".to_string()
+                        }
                         0 => format!("the update still waits for {missing} of {asked} subscribers"),
                         _ => "the update waits for room on the primary's disk".to_string(),
                     };
