@@ -7,6 +7,10 @@
 //!
 //! Nobody is told that the request never runs before every copy that may be promoted has that record: neither who asked, nor who sent
 //! an attempt. Until then a failover may cut the record off, and another attempt may run.
+//!
+//! A fence that was cut off comes back like any record, and says nothing of the other branches. So nobody is told either while a cut before
+//! it is open: a listed store may have run the request. And if a record under the id became a conflict, the outcome stays unknown: that
+//! is the request itself, or a fence that came back when the request may have run and been forgotten.
 
 use crate::dedup::DedupEntry;
 use crate::outcome::Outcome;
@@ -35,7 +39,7 @@ pub fn is_fence(request: &Request) -> bool {
     request.fingerprint == FINGERPRINT && request.ops.is_empty()
 }
 
-/// Whether a request that has this entry never ran, and never will.
+/// Whether the entry is that of a fence: the request does not run from then on.
 pub fn is_fenced(entry: &DedupEntry) -> bool {
     entry.fingerprint == FINGERPRINT && entry.outcome == Outcome::ConditionFailed(0)
 }

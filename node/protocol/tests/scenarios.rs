@@ -216,6 +216,8 @@ stories! {
     a_request_is_worked_out_by_its_primary
     a_request_that_changes_nothing_leaves_no_record
     what_nobody_has_never_runs
+    a_fence_that_was_cut_off_says_nothing_of_other_stores
+    a_fence_that_comes_back_late_hides_no_forgotten_request
     an_attempt_hears_never_only_when_every_candidate_knows
     an_update_waits_for_consent
     consent_outlives_its_primary

@@ -21,6 +21,9 @@ use crate::store::StoreError;
 use understudy_proto::RequestId;
 use understudy_proto::failure::{Failure, Reason};
 
+/// Why nobody can say yet that a request never ran.
+const LEFT_BEHIND: &str = "a copy that a failover left behind may hold the request; ask again when it is back, or declared lost";
+
 /// Refuses a write.
 pub fn refuse(caller: Caller, failure: Failure, out: &mut Vec<Effect>) {
     out.push(Effect::Reply {
@@ -159,6 +162,9 @@ fn earlier(
     batch: u64,
     entry: DedupEntry,
 ) -> Result<Result<LoggedAnswer, Failure>, StoreError> {
+    if let Some(failure) = doubt_of_fence(local, request, &entry) {
+        return Ok(Err(failure));
+    }
     if entry.fingerprint != request.fingerprint {
         let lasts = local.is_settled(batch, entry.pair)
             && (local.is_in_sync() || tracker.is_at_all_candidates(local, entry.pair));
@@ -186,6 +192,23 @@ fn earlier(
         recorded: true,
     };
     Ok(Ok(LoggedAnswer { batch, answer }))
+}
+
+/// Why the entry, if it is a fence, does not show that the request never ran.
+fn doubt_of_fence(local: &LocalCopy, request: &Request, entry: &DedupEntry) -> Option<Failure> {
+    if !is_fenced(entry) {
+        return None;
+    }
+    if !entry.conflicts.is_empty() {
+        let why = "a failover cut off a record under this id, which became a conflict; the request may have run, and does not run again";
+        return Some(Failure::unknown(Reason::RequestExpired, why));
+    }
+    let reason = match is_fence(request) {
+        true => Reason::NotAllowed,
+        false => Reason::Starting,
+    };
+    let cut = local.row().oldest_open_cut.filter(|cut| *cut < entry.pair);
+    cut.map(|_| Failure::no(reason, LEFT_BEHIND))
 }
 
 /// Whether a conflict about the request is still there: its resolution takes it away.
@@ -220,10 +243,7 @@ fn may_run(
         )
     } else if is_fence(request) && local.row().oldest_open_cut.is_some() {
         // It would only make a conflict of what comes back.
-        (
-            Reason::NotAllowed,
-            "a copy that a failover left behind may hold the request; ask again when it is back, or declared lost",
-        )
+        (Reason::NotAllowed, LEFT_BEHIND)
     } else if local.too_few_in_sync() {
         (
             Reason::InSyncTooFew,
