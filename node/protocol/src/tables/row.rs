@@ -281,7 +281,12 @@ impl ShardRow {
         Ok(())
     }
 
-    fn open_cut(&mut self, new_epoch: Epoch, cut: LogPosition, stores: BTreeSet<CopyId>) {
+    pub(super) fn open_cut(
+        &mut self,
+        new_epoch: Epoch,
+        cut: LogPosition,
+        stores: BTreeSet<CopyId>,
+    ) {
         if stores.is_empty() {
             return;
         }

@@ -9,6 +9,9 @@
 //!
 //! Nobody can tell whether those that are missing were cut off together with the lost managers, and went on for a while: with other copies,
 //! or with a lower minimum. So the failover lists them in an open cut, and what they bring back is judged like after a forced one.
+//!
+//! A row that is older than the copies has also forgotten the cuts of the failovers since. In a lazy shard any copy may then have a tail,
+//! also one that is sealed, and nobody knows where the logs part. So a cut before the first record lists them all, until each has followed.
 
 use super::report::{CopyFound, RecoveryAction, RecoveryReport, ShardFound};
 use super::{HeldCopy, Inventories};
@@ -60,6 +63,7 @@ impl Tables {
             let copies = held.remove(id).unwrap_or_default();
             let shard = FoundShard::new(found, &nodes, copies, row, first);
             let epoch = row.epoch;
+            shard.open_forgotten_cuts(row, &self.naming.lost);
             let action = shard.go_on(row);
             report
                 .shards
@@ -137,6 +141,21 @@ impl<'a> FoundShard<'a> {
             best: best.map(|(copy, held)| (*copy, held.last)),
             copies: known,
         }
+    }
+
+    /// One cut for all failovers that the copies show and the row does not.
+    fn open_forgotten_cuts(&self, row: &mut ShardRow, lost: &BTreeSet<CopyId>) {
+        let known = match row.epoch {
+            Epoch::ZERO => self.first,
+            epoch => epoch,
+        };
+        if row.is_in_sync() || self.last <= known || self.best.is_none() {
+            return;
+        }
+        let held = self.copies.iter().filter(|(_, held)| held.present);
+        let stores = row.copies().chain(held.map(|(copy, _)| *copy));
+        let stores = stores.filter(|copy| !lost.contains(copy)).collect();
+        row.open_cut(self.last, LogPosition::ZERO, stores);
     }
 
     fn go_on(&self, row: &mut ShardRow) -> RecoveryAction {

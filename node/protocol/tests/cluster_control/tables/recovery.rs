@@ -206,6 +206,40 @@ fn a_row_that_is_older_than_the_copies_follows_those_of_the_last_epoch() {
     );
 }
 
+/// The second copy took over from the first, which has a tail, and no tables remember it. All three are sealed. Without a cut nothing would
+/// tell of that tail if the first fails again, and the outcomes by which it is judged would be forgotten.
+#[test]
+fn a_failover_that_the_tables_forgot_leaves_a_cut() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+    let found = |ends: [(u64, u64); 3]| [0, 1, 2].map(|n| holds(nodes[n], shard, ends[n]));
+    let one_epoch = recovered(&harness, &found([(1, 9), (1, 7), (1, 7)]));
+    assert_eq!(one_epoch.tables.shard(shard).unwrap().open_cuts, []);
+
+    harness.tables = recovered(&harness, &found([(1, 9), (2, 12), (2, 12)])).tables;
+    let epoch = harness.tables.shard(shard).unwrap().begun.unwrap().epoch;
+    let promote = RowOp::Promote {
+        epoch,
+        promoted: harness.register("n2", 2, "b").unwrap(),
+        last: LogPosition::new(2, 12),
+        sealed: nodes.iter().map(|node| node.copy()).collect(),
+    };
+    harness.change(shard, promote).unwrap();
+    let first = harness
+        .tables
+        .shard(shard)
+        .unwrap()
+        .assignment(nodes[0].copy());
+    assert!(first.open_cut_lists_me);
+    assert_eq!(first.oldest_open_cut, Some(LogPosition::ZERO));
+
+    for node in &nodes {
+        let (copy, followed) = (node.copy(), epoch);
+        let close = RowOp::CloseCuts { copy, followed };
+        harness.change(shard, close).unwrap();
+    }
+    assert_eq!(harness.tables.shard(shard).unwrap().open_cuts, []);
+}
+
 #[test]
 fn an_in_sync_shard_promotes_only_who_certainly_has_what_was_committed() {
     let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
