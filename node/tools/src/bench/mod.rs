@@ -27,6 +27,7 @@ use crate::local_cluster::{ClusterOptions, TemporaryCluster};
 use crate::terminal::note;
 use anyhow::Context;
 use args::{ClusterArgs, Kind, LoadArgs};
+use futures::future::LocalBoxFuture;
 use understudy_client::Client;
 use understudy_proto::failure::Reason;
 use understudy_proto::v1::NamespacePolicy;
@@ -35,7 +36,12 @@ use understudy_proto::v1::namespace_policy::Mode;
 const MANAGERS: u16 = 3;
 const NODES: u16 = 3;
 
-pub async fn run(args: &Args) -> anyhow::Result<()> {
+/// Boxed, so that the load is compiled here, for speed, and not as part of the command line, for size.
+pub fn run(args: &Args) -> LocalBoxFuture<'_, anyhow::Result<()>> {
+    Box::pin(measure(args))
+}
+
+async fn measure(args: &Args) -> anyhow::Result<()> {
     match &args.kind {
         None => load(&args.load).await,
         Some(Kind::Floor(args)) => floor::run(args).await,
