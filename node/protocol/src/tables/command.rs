@@ -32,18 +32,6 @@ pub struct Envelope {
     pub command: Command,
 }
 
-impl Envelope {
-    /// The bytes of a log entry: MessagePack with named fields.
-    pub fn encode(&self) -> Vec<u8> {
-        rmp_serde::to_vec_named(self).expect("a command holds nothing that MessagePack cannot")
-    }
-
-    /// Reads what [`Envelope::encode`] wrote.
-    pub fn decode(bytes: &[u8]) -> Result<Envelope, String> {
-        rmp_serde::from_slice(bytes).map_err(|e| e.to_string())
-    }
-}
-
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// Gives the cluster its id; the first one wins and is answered to all.

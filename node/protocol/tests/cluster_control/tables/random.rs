@@ -3,6 +3,7 @@
 use super::harness::registration;
 use proptest::prelude::*;
 use understudy_proto::ids::*;
+use understudy_protocol::control::message;
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::tables::access::*;
 use understudy_protocol::tables::command::*;
@@ -210,8 +211,8 @@ proptest! {
             let command = if right { with_right_revisions(&one, command) } else { command };
             let sequence = Sequence(if repeat == 0 { 1 } else { n as u64 + 1 });
             let id = RequestId { client: ClientId::from_parts(1, 0), sequence };
-            let bytes = Envelope { id, command }.encode();
-            let envelope = Envelope::decode(&bytes).unwrap();
+            let bytes = message::encode(&Envelope { id, command });
+            let envelope: Envelope = message::decode(&bytes).unwrap();
             let before = one.shards().clone();
             let applied = one.apply(n as u64 + 1, &envelope);
             prop_assert_eq!(faults(&one), Vec::<String>::new());
