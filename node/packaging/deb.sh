@@ -3,7 +3,7 @@
 # program. Arguments go to `cargo deb`, such as --output FOLDER. See docs/building.md.
 #   UNDERSTUDY_BINARY=FILE bash node/packaging/deb.sh    packs this program, and builds none
 # The same program without a package:
-#   CARGO_PROFILE_RELEASE_LTO=fat CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1 cargo build --release --locked --package understudy-node
+#   CARGO_PROFILE_RELEASE_LTO=fat CARGO_PROFILE_RELEASE_OPT_LEVEL=3 cargo build --release --locked --package understudy-node
 set -euo pipefail
 program_given=${UNDERSTUDY_BINARY:+$(realpath -e -- "$UNDERSTUDY_BINARY")}
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -19,8 +19,8 @@ if [[ -n $program_given ]]; then
     # What cargo built there has a second name, and must stay what it is.
     [[ $program_given -ef $program ]] || cp --remove-destination "$program_given" "$program"
 else
-    # Optimised as a whole, which takes twice as long, and leaves a write 7 % less to do.
-    CARGO_PROFILE_RELEASE_LTO=fat CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1 \
+    # Optimised as a whole, which takes longer, and leaves a write less to do.
+    CARGO_PROFILE_RELEASE_LTO=fat CARGO_PROFILE_RELEASE_OPT_LEVEL=3 \
         cargo build --release --locked --package understudy-node --bin understudy
 fi
 made=$target/release/understudy-made
