@@ -1,0 +1,109 @@
+//! Which copies a store has, and what the replica of each needs to start.
+
+use super::{corrupt, current, decode_record, unknown};
+use crate::storage::keys::{self, Family, KeyRange};
+use crate::storage::open::Database;
+use understudy_proto::ShardId;
+use understudy_protocol::codec::Malformed;
+use understudy_protocol::record::EncodedRecord;
+use understudy_protocol::store::{Generation, Meta, Saved, StoreError};
+
+impl Database {
+    /// What a copy holds, for a replica that starts.
+    pub fn open_shard(&self, shard: ShardId) -> Result<Saved, StoreError> {
+        let orphans = self.count_orphans(shard)?;
+        let Some(bytes) = self.get(Family::Meta, &keys::meta(shard))? else {
+            return self.without_meta(shard, orphans);
+        };
+        let mut meta =
+            Meta::decode(&bytes).map_err(|e| corrupt(Family::Meta, &keys::meta(shard), e))?;
+        let staged = meta.staging.as_ref().map(|s| s.contents.generation);
+        let staged_last = match staged.map(|generation| self.last_record(shard, generation)) {
+            None => None,
+            Some(Err(StoreError::Corrupt(what))) => {
+                // It can be had again; what is left of it goes when the next rebuild begins.
+                tracing::warn!(%shard, "what was staged of a rebuild is damaged and given up: {what}");
+                meta.staging = None;
+                None
+            }
+            Some(last) => last?,
+        };
+        Ok(Saved {
+            last: self.last_record(shard, meta.live.generation)?,
+            staged_last,
+            orphans,
+            meta,
+        })
+    }
+
+    /// Why dedup entries of a copy are missing that only its log tells.
+    pub fn log_damage(&self, shard: ShardId) -> Option<StoreError> {
+        self.dedup_memtable.damage(shard)
+    }
+
+    /// Records without meta would be a copy whose promise was lost.
+    fn without_meta(&self, shard: ShardId, orphans: u64) -> Result<Saved, StoreError> {
+        for family in [Family::Objects, Family::Log, Family::Dedup] {
+            if self.first_key(family, &keys::of_shard(shard))?.is_some() {
+                let missing = Malformed("missing beside data");
+                return Err(corrupt(Family::Meta, &keys::meta(shard), missing));
+            }
+        }
+        Ok(Saved {
+            meta: Meta::empty(),
+            last: None,
+            staged_last: None,
+            orphans,
+        })
+    }
+
+    fn last_record(
+        &self,
+        shard: ShardId,
+        generation: Generation,
+    ) -> Result<Option<EncodedRecord>, StoreError> {
+        let range = keys::of_generation(shard, generation);
+        let mut iterator = self.iterator(Family::Log, &range, true);
+        iterator.seek_to_last();
+        match current(&iterator, Family::Log)? {
+            None => Ok(None),
+            Some((key, value)) => decode_record(shard, key, value).map(Some),
+        }
+    }
+
+    /// The shards of which anything is stored.
+    pub fn shards(&self) -> Result<Vec<ShardId>, StoreError> {
+        let mut shards = Vec::new();
+        for family in Family::ALL {
+            // What stands before the first shard is nobody's.
+            let mut from = keys::meta(keys::FIRST_SHARD).to_vec();
+            let end = keys::meta(keys::NO_SHARD).to_vec();
+            while let Some(key) = self.first_key(
+                family,
+                &KeyRange {
+                    from,
+                    to: end.clone(),
+                },
+            )? {
+                let shard = keys::shard_of(&key).map_err(|e| unknown(family, &key, e))?;
+                let shard = shard.expect("the range ends before NO_SHARD");
+                shards.push(shard);
+                from = keys::of_shard(shard).to;
+            }
+        }
+        shards.sort_unstable();
+        shards.dedup();
+        Ok(shards)
+    }
+
+    fn count_orphans(&self, shard: ShardId) -> Result<u64, StoreError> {
+        let mut iterator = self.iterator(Family::Orphans, &keys::of_shard(shard), true);
+        iterator.seek_to_first();
+        let mut count = 0;
+        while current(&iterator, Family::Orphans)?.is_some() {
+            count += 1;
+            iterator.next();
+        }
+        Ok(count)
+    }
+}

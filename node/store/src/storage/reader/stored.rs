@@ -1,0 +1,236 @@
+//! What the protocol asks of a store: its `Stored`.
+
+use super::scan::{ObjectRange, within};
+use super::{check_record, corrupt, current, decode_record, read_object, unknown};
+use crate::storage::keys::{self, Family, KeyRange};
+use crate::storage::open::Database;
+use bytes::Bytes;
+use understudy_proto::{ClientId, LogPosition, RequestId, Sequence, ShardId, Version};
+use understudy_protocol::codec::Malformed;
+use understudy_protocol::dedup::DedupEntry;
+use understudy_protocol::features::FeatureLevel;
+use understudy_protocol::object::Object;
+use understudy_protocol::record::EncodedRecord;
+use understudy_protocol::store::{Generation, Orphan, Page, Room, Staged, StoreError, Stored};
+
+impl Stored for Database {
+    fn room(&self) -> Room {
+        self.gauge.left()
+    }
+
+    fn feature_level(&self) -> FeatureLevel {
+        self.level.kept()
+    }
+
+    fn object(
+        &self,
+        shard: ShardId,
+        generation: Generation,
+        key: &[u8],
+    ) -> Result<Option<Object>, StoreError> {
+        let at = keys::object(shard, generation, key);
+        let found = match self.recent_objects.get(shard, &at) {
+            Some(found) => found,
+            None => self.get(Family::Objects, &at)?,
+        };
+        found
+            .map(|bytes| Object::decode(bytes).map_err(|e| corrupt(Family::Objects, &at, e)))
+            .transpose()
+    }
+
+    fn dedup(
+        &self,
+        shard: ShardId,
+        generation: Generation,
+        id: RequestId,
+    ) -> Result<Option<DedupEntry>, StoreError> {
+        // What is flushed meanwhile is in the family before it leaves the memory.
+        if let Some(told) = self.dedup_memtable.get((shard, generation), id) {
+            return Ok(told);
+        }
+        let at = keys::dedup(shard, generation, id);
+        let found = self.get(Family::Dedup, &at)?;
+        found
+            .map(|bytes| DedupEntry::decode(bytes).map_err(|e| corrupt(Family::Dedup, &at, e)))
+            .transpose()
+    }
+
+    fn newest_request(
+        &self,
+        shard: ShardId,
+        generation: Generation,
+        client: ClientId,
+    ) -> Result<Sequence, StoreError> {
+        // What is flushed meanwhile is in the family before it leaves the memory.
+        let told = self.dedup_memtable.newest_of((shard, generation), client);
+        let at = |sequence| keys::dedup(shard, generation, RequestId { client, sequence });
+        let of_client = KeyRange {
+            from: at(Sequence::ZERO).to_vec(),
+            to: keys::after(&at(Sequence(u64::MAX))),
+        };
+        let mut iterator = self.iterator(Family::Dedup, &of_client, true);
+        iterator.seek_to_last();
+        let flushed = match current(&iterator, Family::Dedup)? {
+            None => Sequence::ZERO,
+            Some((key, _)) => {
+                let id = keys::parse_dedup(key).map_err(|e| unknown(Family::Dedup, key, e))?;
+                id.sequence
+            }
+        };
+        Ok(told.unwrap_or_default().max(flushed))
+    }
+
+    fn record(
+        &self,
+        shard: ShardId,
+        generation: Generation,
+        version: Version,
+    ) -> Result<Option<EncodedRecord>, StoreError> {
+        let at = keys::record(shard, generation, version);
+        let found = self.get(Family::Log, &at)?;
+        found
+            .map(|bytes| check_record(shard, &at, version, bytes))
+            .transpose()
+    }
+
+    fn records(
+        &self,
+        shard: ShardId,
+        generation: Generation,
+        from: Version,
+        bytes_max: usize,
+    ) -> Result<Vec<EncodedRecord>, StoreError> {
+        let mut range = keys::of_generation(shard, generation);
+        range.from = keys::record(shard, generation, from).to_vec();
+        let mut expected = None;
+        let page = self.page(Family::Log, &range, bytes_max, usize::MAX, |key, value| {
+            let record = decode_record(shard, key, value)?;
+            let version = record.pair.version;
+            if expected.is_some_and(|expected| expected != version) {
+                return Err(corrupt(
+                    Family::Log,
+                    key,
+                    Malformed("records before it are missing"),
+                ));
+            }
+            expected = Some(Version(version.0.saturating_add(1)));
+            Ok((value.len(), record))
+        })?;
+        Ok(page.items)
+    }
+
+    fn objects_after(
+        &self,
+        shard: ShardId,
+        generation: Generation,
+        after: Option<&[u8]>,
+        bytes_max: usize,
+    ) -> Result<Page<(Bytes, Object)>, StoreError> {
+        let all = ObjectRange::default();
+        match within(shard, generation, &all, after) {
+            Some(within) => self.page(Family::Objects, &within, bytes_max, usize::MAX, read_object),
+            None => Ok(Page {
+                items: Vec::new(),
+                done: true,
+            }),
+        }
+    }
+
+    fn dedup_after(
+        &self,
+        shard: ShardId,
+        generation: Generation,
+        after: Option<RequestId>,
+        bytes_max: usize,
+    ) -> Result<Page<(RequestId, DedupEntry)>, StoreError> {
+        self.dedup_between(shard, generation, after, None, bytes_max)
+    }
+
+    fn dedup_of_client(
+        &self,
+        shard: ShardId,
+        generation: Generation,
+        after: RequestId,
+        bytes_max: usize,
+    ) -> Result<Page<(RequestId, DedupEntry)>, StoreError> {
+        let last = RequestId {
+            sequence: Sequence(u64::MAX),
+            ..after
+        };
+        self.dedup_between(shard, generation, Some(after), Some(last), bytes_max)
+    }
+
+    fn orphans(
+        &self,
+        shard: ShardId,
+        after: Option<LogPosition>,
+        bytes_max: usize,
+    ) -> Result<Page<Orphan>, StoreError> {
+        Database::orphans(self, shard, after, bytes_max)
+    }
+
+    fn staged(
+        &self,
+        shard: ShardId,
+        generation: Generation,
+        key: &[u8],
+    ) -> Result<Option<Staged>, StoreError> {
+        let at = keys::object(shard, generation, key);
+        let found = self.get(Family::Objects, &at)?;
+        found
+            .map(|bytes| Staged::decode(key, &bytes).map_err(|e| corrupt(Family::Objects, &at, e)))
+            .transpose()
+    }
+
+    fn staged_after(
+        &self,
+        shard: ShardId,
+        generation: Generation,
+        after: Option<&[u8]>,
+        bytes_max: usize,
+    ) -> Result<Page<Staged>, StoreError> {
+        let mut range = keys::of_generation(shard, generation);
+        if let Some(key) = after {
+            range.from = keys::after(&keys::object(shard, generation, key));
+        }
+        self.page(
+            Family::Objects,
+            &range,
+            bytes_max,
+            usize::MAX,
+            |key, value| {
+                let name = keys::parse_object(key).map_err(|e| unknown(Family::Objects, key, e))?;
+                let item = Staged::decode(name, &Bytes::copy_from_slice(value))
+                    .map_err(|e| corrupt(Family::Objects, key, e))?;
+                Ok((name.len() + value.len(), item))
+            },
+        )
+    }
+}
+
+impl Database {
+    /// Records of the orphan log after a pair, in order, until the bytes are reached.
+    pub fn orphans(
+        &self,
+        shard: ShardId,
+        after: Option<LogPosition>,
+        bytes_max: usize,
+    ) -> Result<Page<Orphan>, StoreError> {
+        let mut range = keys::of_shard(shard);
+        if let Some(pair) = after {
+            range.from = keys::after(&keys::orphan(shard, pair));
+        }
+        self.page(
+            Family::Orphans,
+            &range,
+            bytes_max,
+            usize::MAX,
+            |key, value| {
+                let pair = keys::parse_orphan(key).map_err(|e| unknown(Family::Orphans, key, e))?;
+                let orphan = Orphan::decode(shard, pair, &Bytes::copy_from_slice(value))
+                    .map_err(|e| corrupt(Family::Orphans, key, e))?;
+                Ok((value.len(), orphan))
+            },
+        )
+    }
+}
