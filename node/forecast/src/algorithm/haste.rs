@@ -1,4 +1,4 @@
-//! Who waits for what the product's copies write and send, as a node's data thread says it (`node/server/src/shard/driver.rs`).
+//! Who waits for what the product's copies write and send, as a node's data thread says it (`node/server/src/shard/driver/effects.rs`).
 
 use std::collections::BTreeSet;
 use understudy_proto::ShardId;

@@ -4,13 +4,17 @@
 //! All batches of one turn go to the writer together, all messages to a peer together. No effect waits for another. The thread's
 //! connections are read between two turns, and a turn that has much to do lets them in now and then.
 
-use super::command::{ClientWrite, Command, DedupLookup, ReadMode, ShardView};
+mod commands;
+mod effects;
+mod reads;
+mod restore;
+
+use super::command::Command;
 use super::counts::ReadKind;
-use super::environment::{ControlLease, Environment, condition, context, lock};
+use super::environment::{ControlLease, Environment, context, lock};
 use super::mailbox::Mailbox;
 use super::responder::{ReadResponder, Responder};
 use super::traced::TracedWrites;
-use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use std::collections::{BTreeMap, HashSet};
 use std::future::poll_fn;
@@ -23,20 +27,13 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::yield_now;
 use tokio::time::{Sleep, sleep};
 use understudy_ports::clock;
-use understudy_proto::failure::{Applied, Failure, Reason};
-use understudy_proto::{NodeId, RequestId, ShardId};
-use understudy_protocol::assignment::Assignment;
-use understudy_protocol::control::message as control;
-use understudy_protocol::copies::{Copies, Notice, StepOutput};
-use understudy_protocol::shard::effect::{
-    self, Caller, Context, Effect, Input, SealedCopy, SubscriberCall,
-};
-use understudy_protocol::shard::message::Message;
+use understudy_proto::ShardId;
+use understudy_proto::failure::{Failure, Reason};
+use understudy_protocol::copies::{Copies, StepOutput};
+use understudy_protocol::shard::effect::{Caller, Context, Input, SealedCopy};
 use understudy_protocol::shard::subscriber_call::SubscriberReply;
-use understudy_protocol::shard::{
-    Freshness, LogView, ReadAnswer, ReadLevel, Replica, ScrubbedPage,
-};
-use understudy_protocol::store::{Batch, StoreChange, StoreError};
+use understudy_protocol::shard::{LogView, Replica, ScrubbedPage};
+use understudy_protocol::store::{Batch, StoreError};
 use understudy_protocol::time::{Duration as Length, Instant};
 use understudy_store::storage::{Report as StoreReport, Sink, State, Submitter, Writer};
 
@@ -85,9 +82,6 @@ pub(super) struct Driver {
     last_restored: u64,
     traced: TracedWrites,
 }
-
-/// Batches of restored shards have numbers that no replica reaches, whose batches may follow them.
-const FIRST_RESTORED: u64 = 1 << 63;
 
 /// Whoever waits for an answer that never comes is told so.
 impl Drop for Driver {
@@ -205,412 +199,6 @@ impl Driver {
         Duration::from_micros(length.min(REST).0)
     }
 
-    fn handle(&mut self, command: Command) {
-        match command {
-            Command::Assign { shard, row } => self.assign(shard, row),
-            Command::Write {
-                shard,
-                mut write,
-                mut responder,
-            } => {
-                self.traced.begin(responder.taken_up());
-                let waiting = PendingReply::Write(responder, write.site.take(), self.now);
-                self.write(shard, write, waiting);
-                self.traced.begin(None);
-            }
-            Command::Read {
-                shard,
-                keys,
-                wanted,
-                responder,
-            } => {
-                let asked = ReadKind::from(&wanted);
-                match wanted {
-                    ReadMode::Now(level) => {
-                        let answer = self.read(shard, &keys, level);
-                        self.environment.counts.reads.note(asked, &answer);
-                        responder.send(answer);
-                    }
-                    ReadMode::Fresh(freshness, deadline) => {
-                        let waiting = PendingReply::Read(responder, asked);
-                        self.fresh_read(shard, keys, freshness, deadline, waiting);
-                    }
-                }
-            }
-            Command::Message {
-                shard,
-                from,
-                message,
-            } => self.message(shard, from, message),
-            Command::Seal {
-                wanted,
-                grace,
-                reply,
-            } => self.seal(wanted, grace, reply),
-            Command::HandOver {
-                wanted,
-                give_up_at,
-                reply,
-            } => self.hand_over(&wanted, give_up_at, reply),
-            Command::Delete { shard, revision } => {
-                self.step(shard, Input::Delete { revision });
-            }
-            Command::View {
-                shard,
-                level,
-                reply,
-            } => drop(reply.send(self.view(shard, level))),
-            Command::Dedup { shard, id, reply } => drop(reply.send(self.dedup(shard, id))),
-            Command::Follow { shard, reply } => drop(reply.send(self.follow(shard))),
-            Command::Reports { reply } => {
-                let reports = self.copies.iter();
-                let reports = reports.map(|(shard, replica)| (shard, replica.report()));
-                drop(reply.send(reports.collect()));
-            }
-            Command::AheadOfCopies { reply } => {
-                let now = clock::now();
-                let copies = self.copies.iter();
-                let ahead = copies.filter(|(_, replica)| replica.is_ahead_of_copies(now));
-                let _ = reply.send(ahead.count());
-            }
-            Command::Scrub {
-                shard,
-                after,
-                bytes_max,
-                deadline,
-                reply,
-            } => {
-                let caller = self.caller(PendingReply::Scrub(reply));
-                let input = Input::Scrub(effect::ScrubPage {
-                    caller,
-                    after,
-                    bytes_max,
-                    deadline,
-                });
-                if !self.step(shard, input) {
-                    self.waiting.remove(&caller.0);
-                }
-            }
-            Command::Subscriber { shard, asks, reply } => {
-                if let Some(failure) = self.unknown(shard) {
-                    return drop(reply.send(Err(failure)));
-                }
-                let caller = self.caller(PendingReply::Subscriber(reply));
-                let call = SubscriberCall { caller, asks };
-                self.step(shard, Input::Subscriber(call));
-            }
-            Command::Distribution { shard, reply } => {
-                let report = self.replica(shard).and_then(|replica| {
-                    self.with_context(|context| replica.check_primary(context))?;
-                    Ok(replica.distribution(clock::now()).unwrap_or_default())
-                });
-                drop(reply.send(report));
-            }
-            Command::Restore {
-                shard,
-                changes,
-                reply,
-            } => self.restore(shard, changes, reply),
-            Command::Stored(report) => self.stored(report),
-            Command::Stop => {}
-        }
-    }
-
-    fn message(&mut self, shard: ShardId, from: NodeId, message: Message) {
-        if let Message::Records(records) = &message
-            && self.copies.get(shard).is_some()
-        {
-            match records.may_wait {
-                true => self.hurried.remove(&shard),
-                false => self.hurried.insert(shard),
-            };
-        }
-        self.traced.heard(shard, from, &message);
-        self.step(shard, Input::Message { from, message });
-    }
-
-    fn assign(&mut self, shard: ShardId, row: Assignment) {
-        if self.copies.lacks(shard, &row)
-            && let Err(error) = self.open(shard)
-        {
-            (self.environment.broken)(shard, &error);
-            return;
-        }
-        self.step(shard, Input::Assignment(row));
-    }
-
-    fn seal(
-        &mut self,
-        wanted: control::Claim,
-        grace: Option<Length>,
-        reply: oneshot::Sender<SealedCopy>,
-    ) {
-        let caller = self.caller(PendingReply::Seal(reply));
-        let input = Input::Seal(effect::Seal {
-            caller,
-            epoch: wanted.epoch,
-            hand_over: None,
-            grace,
-        });
-        if !self.step(wanted.shard, input) {
-            self.waiting.remove(&caller.0);
-        }
-    }
-
-    fn hand_over(
-        &mut self,
-        wanted: &control::HandOver,
-        give_up_at: Instant,
-        reply: oneshot::Sender<SealedCopy>,
-    ) {
-        let caller = self.caller(PendingReply::Seal(reply));
-        match self.copies.hand_over(wanted, caller, give_up_at) {
-            Some(input) => drop(self.step(wanted.shard, input)),
-            None => drop(self.waiting.remove(&caller.0)),
-        }
-    }
-
-    fn write(&mut self, shard: ShardId, write: ClientWrite, waiting: PendingReply) {
-        let refused = match &self.store {
-            State::Failed(failure) => Some(Failure::no(failure.reason, failure.message.clone())),
-            // What a full disk takes, the copy decides.
-            State::Writing | State::Full if self.submitter.has_room() => None,
-            State::Writing | State::Full => Some(Failure::no(
-                Reason::Overloaded,
-                "too much waits for the disk; ask again",
-            )),
-        };
-        if let Some(failure) = refused.or_else(|| self.unknown(shard)) {
-            if let PendingReply::Write(responder, ..) = waiting {
-                responder.send(Err(failure));
-            }
-            return;
-        }
-        let caller = self.caller(waiting);
-        self.step(
-            shard,
-            Input::Write(effect::Write {
-                caller,
-                request: write.request,
-                copies: write.copies,
-                deadline: write.deadline,
-                consent: write.consent,
-            }),
-        );
-    }
-
-    fn unknown(&self, shard: ShardId) -> Option<Failure> {
-        let here = self.copies.get(shard).is_some();
-        (!here).then(|| {
-            Failure::no(Reason::NotPrimary, "this node has no copy of the shard")
-                .with("shard", shard.to_string())
-        })
-    }
-
-    fn read(
-        &mut self,
-        shard: ShardId,
-        keys: &[Bytes],
-        level: ReadLevel,
-    ) -> Result<ReadAnswer, Failure> {
-        let replica = self.replica(shard)?;
-        let answer = self.with_context(|context| replica.read(context, keys, level))?;
-        if level == ReadLevel::Primary {
-            // The lease is checked again after the values were read.
-            self.with_context(|context| replica.check_primary(context))?;
-        }
-        Ok(answer)
-    }
-
-    /// A read that may wait in its replica.
-    fn fresh_read(
-        &mut self,
-        shard: ShardId,
-        keys: Vec<Bytes>,
-        freshness: Freshness,
-        deadline: Instant,
-        waiting: PendingReply,
-    ) {
-        if let Some(failure) = self.unknown(shard) {
-            if let PendingReply::Read(responder, _) = waiting {
-                responder.send(Err(failure));
-            }
-            return;
-        }
-        let caller = self.caller(waiting);
-        let input = Input::Read(effect::Read {
-            caller,
-            keys,
-            freshness,
-            deadline,
-        });
-        self.step(shard, input);
-    }
-
-    fn read_answered(
-        &mut self,
-        shard: ShardId,
-        caller: Caller,
-        answer: Result<ReadAnswer, Failure>,
-        as_primary: bool,
-    ) {
-        let Some(PendingReply::Read(responder, asked)) = self.waiting.remove(&caller.0) else {
-            return;
-        };
-        // The lease is checked again after the values were read.
-        let checked = match (&answer, self.copies.get(shard)) {
-            (Ok(_), Some(replica)) if as_primary => {
-                self.with_context(|context| replica.check_primary(context))
-            }
-            _ => Ok(()),
-        };
-        let answer = checked.and(answer);
-        self.environment.counts.reads.note(asked, &answer);
-        responder.send(answer);
-    }
-
-    fn view(&self, shard: ShardId, level: Option<ReadLevel>) -> Result<ShardView, Failure> {
-        let replica = self.replica(shard)?;
-        self.with_context(|context| match level {
-            Some(ReadLevel::Primary) => replica.check_primary(context),
-            Some(ReadLevel::Any) => replica.check_readable(),
-            None => replica.check_contents(),
-        })?;
-        Ok(ShardView {
-            log: replica.log_view(),
-            report: replica.report(),
-        })
-    }
-
-    fn dedup(&self, shard: ShardId, id: RequestId) -> Result<DedupLookup, Failure> {
-        let replica = self.replica(shard)?;
-        let known = self.with_context(|context| {
-            Ok(match replica.durable_dedup(context, id)? {
-                Some(entry) => DedupLookup::Entry(Box::new(entry)),
-                None if replica.is_forgotten(context, id)? => DedupLookup::Forgotten,
-                None => DedupLookup::Nothing,
-            })
-        });
-        known.map_err(|error| {
-            let reason = match error {
-                StoreError::Io(_) => Reason::StorageFailed,
-                StoreError::Corrupt(_) => Reason::StorageCorrupt,
-            };
-            Failure::new(reason, Applied::No, error.to_string())
-        })
-    }
-
-    fn follow(&mut self, shard: ShardId) -> Result<watch::Receiver<LogView>, Failure> {
-        let view = self.replica(shard)?.log_view();
-        let sender = self
-            .followers
-            .entry(shard)
-            .or_insert_with(|| watch::Sender::new(view.clone()));
-        sender.send_if_modified(|known| std::mem::replace(known, view.clone()) != view);
-        Ok(sender.subscribe())
-    }
-
-    fn replica(&self, shard: ShardId) -> Result<&Replica, Failure> {
-        self.copies
-            .get(shard)
-            .ok_or_else(|| self.unknown(shard).expect("it is not here"))
-    }
-
-    fn with_context<T>(&self, act: impl FnOnce(&Context<'_>) -> T) -> T {
-        let lease = ControlLease(&self.environment.control);
-        act(&context(&self.environment, &lease))
-    }
-
-    fn stored(&mut self, report: StoreReport) {
-        match report {
-            StoreReport::Persisted(upto) => {
-                for (shard, number) in upto {
-                    self.traced.synced(shard, number);
-                    match number < FIRST_RESTORED {
-                        true => drop(self.step(shard, Input::Persisted { number })),
-                        false => self.restored(shard, number),
-                    }
-                }
-            }
-            StoreReport::State(state) => {
-                let mut control = lock(&self.environment.control);
-                match &state {
-                    State::Writing => control.set_condition(condition(&self.environment.database)),
-                    State::Full => control.set_condition(control::Condition::StoreUnwell),
-                    State::Failed(failure) => {
-                        if control.fail_store() {
-                            tracing::error!(%failure, "the store takes no writes any more: until its restart this node is no primary, and only answers reads");
-                        }
-                    }
-                }
-                drop(control);
-                self.environment.urgent.notify_one();
-                self.store = state;
-                if let Some(failure) = self.refuses_restored(false) {
-                    // What was submitted may yet be written; whoever begins anew has it removed before.
-                    for reply in std::mem::take(&mut self.restoring).into_values() {
-                        drop(reply.send(Err(failure.clone())));
-                    }
-                }
-            }
-            StoreReport::Room => {}
-        }
-    }
-
-    fn restore(
-        &mut self,
-        shard: ShardId,
-        changes: Vec<StoreChange>,
-        reply: oneshot::Sender<Result<(), Failure>>,
-    ) {
-        let in_use = || Failure::no(Reason::NotAllowed, "the shard is in use on this node");
-        let only_removes = changes.iter().all(|change| {
-            matches!(
-                change,
-                StoreChange::DropCopy | StoreChange::DropOrphan { .. }
-            )
-        });
-        let refused = self.refuses_restored(only_removes).or_else(|| {
-            let closed = self.copies.close(shard, &mut self.out.notices);
-            (!closed).then(in_use)
-        });
-        if let Some(failure) = refused {
-            drop(reply.send(Err(failure)));
-            return;
-        }
-        self.give_notices();
-        self.last_restored += 1;
-        let number = FIRST_RESTORED + self.last_restored;
-        self.restoring.insert((shard, number), reply);
-        self.batches.push(Batch {
-            shard,
-            number,
-            changes,
-        });
-        self.awaited = true;
-    }
-
-    /// Why the store takes nothing of a restored shard now. What only removes makes room on a full disk.
-    fn refuses_restored(&self, only_removes: bool) -> Option<Failure> {
-        match &self.store {
-            State::Failed(failure) => Some(Failure::no(failure.reason, failure.message.clone())),
-            State::Full if !only_removes => {
-                Some(Failure::no(Reason::StorageFull, "the node's disk is full"))
-            }
-            State::Full | State::Writing => None,
-        }
-    }
-
-    fn restored(&mut self, shard: ShardId, upto: u64) {
-        let durable = (shard, FIRST_RESTORED)..=(shard, upto);
-        let durable: Vec<_> = self.restoring.range(durable).map(|(at, _)| *at).collect();
-        for at in durable {
-            if let Some(reply) = self.restoring.remove(&at) {
-                drop(reply.send(Ok(())));
-            }
-        }
-    }
-
     async fn tick(&mut self) {
         let now = clock::now();
         let interval = lock(&self.environment.control).interval();
@@ -651,136 +239,22 @@ impl Driver {
         Caller(self.next_caller)
     }
 
-    /// One step of one replica, and what it came to. False: there is no copy of the shard.
-    fn step(&mut self, shard: ShardId, input: Input) -> bool {
-        // A copy takes in what it gathered with a tick or a pulse, and a primary writes what was committed, and answered, when it
-        // hears of that from a copy or its disk: nobody waits for either.
-        let awaited = match &input {
-            Input::Tick => false,
-            Input::Persisted { .. } => self.copies.claim(shard).is_none(),
-            Input::Message { message, .. } => {
-                !matches!(message, Message::Pulse(_) | Message::Ack(_))
-            }
-            _ => true,
-        };
+    fn unknown(&self, shard: ShardId) -> Option<Failure> {
+        let here = self.copies.get(shard).is_some();
+        (!here).then(|| {
+            Failure::no(Reason::NotPrimary, "this node has no copy of the shard")
+                .with("shard", shard.to_string())
+        })
+    }
+
+    fn replica(&self, shard: ShardId) -> Result<&Replica, Failure> {
+        self.copies
+            .get(shard)
+            .ok_or_else(|| self.unknown(shard).expect("it is not here"))
+    }
+
+    fn with_context<T>(&self, act: impl FnOnce(&Context<'_>) -> T) -> T {
         let lease = ControlLease(&self.environment.control);
-        let context = context(&self.environment, &lease);
-        let here = self.copies.step(&context, shard, input, &mut self.out);
-        self.give_notices();
-        let mut effects = std::mem::take(&mut self.out.effects);
-        for effect in effects.drain(..) {
-            self.awaited |= awaited && matches!(effect, Effect::Persist(_));
-            self.carry_out(shard, effect);
-        }
-        self.out.effects = effects;
-        here
-    }
-
-    fn give_notices(&mut self) {
-        if self.out.notices.is_empty() {
-            return;
-        }
-        for notice in &self.out.notices {
-            match notice {
-                Notice::Claim(shard, _) => self.environment.database.serves(*shard, true),
-                Notice::GiveUp(shard) => self.environment.database.serves(*shard, false),
-                _ => {}
-            }
-        }
-        let mut control = lock(&self.environment.control);
-        for notice in self.out.notices.drain(..) {
-            notice.give(&mut control);
-        }
-        if control.is_urgent() {
-            self.environment.urgent.notify_one();
-        }
-    }
-
-    fn carry_out(&mut self, shard: ShardId, effect: Effect) {
-        match effect {
-            Effect::Persist(batch) => {
-                self.traced.stored(&batch);
-                self.batches.push(batch);
-            }
-            Effect::Send { to, message } => {
-                let awaited = match &message {
-                    Message::Ack(ack) => ack.beacon.is_none() && self.hurried.contains(&shard),
-                    message => !message.may_wait(),
-                };
-                self.traced.sent(shard, to, &message);
-                self.environment.peers.send(to, shard, message, awaited);
-            }
-            Effect::Reply { caller, answer } => {
-                if let Some(PendingReply::Write(responder, site, began)) =
-                    self.waiting.remove(&caller.0)
-                {
-                    let usage = &self.environment.counts.usage;
-                    usage.answered(shard, began, answer.is_ok());
-                    if let (Some(site), Ok(answer)) = (site, &answer)
-                        && !answer.duplicate
-                    {
-                        self.copies.wrote(shard, &site, self.now);
-                    }
-                    responder.send(answer);
-                }
-            }
-            Effect::Sealed { caller, answer } => {
-                if let Some(PendingReply::Seal(reply)) = self.waiting.remove(&caller.0) {
-                    let _ = reply.send(answer);
-                }
-            }
-            Effect::Reconciled(how) => self.environment.counts.orphans.note(shard, how),
-            Effect::Differs { pair, what } => {
-                self.environment.counts.mismatches.note(shard, pair, &what)
-            }
-            Effect::Scrubbed { caller, answer } => {
-                if let Some(PendingReply::Scrub(reply)) = self.waiting.remove(&caller.0) {
-                    let _ = reply.send(answer);
-                }
-            }
-            Effect::SubscriberAnswered { caller, answer } => {
-                if let Some(PendingReply::Subscriber(reply)) = self.waiting.remove(&caller.0) {
-                    let _ = reply.send(answer);
-                }
-            }
-            Effect::Broken(error) => (self.environment.broken)(shard, &error),
-            Effect::Ask(_) | Effect::Unask(_) => unreachable!("it became a notice"),
-            Effect::Read {
-                caller,
-                answer,
-                as_primary,
-            } => self.read_answered(shard, caller, answer, as_primary),
-            Effect::Dropped { pair, request } => tracing::info!(
-                %shard, %pair, %request,
-                "a record that was cut off and never acknowledged is dropped"
-            ),
-        }
-    }
-
-    /// Hands all batches of the turn to the writer, and tells followers of logs.
-    fn flush(&mut self) {
-        if !self.batches.is_empty() {
-            let batches = std::mem::take(&mut self.batches);
-            let submitted = match std::mem::take(&mut self.awaited) {
-                true => self.submitter.submit(batches),
-                false => self.submitter.submit_in_background(batches),
-            };
-            if let Err(failure) = submitted {
-                self.store = State::Failed(failure);
-            }
-        }
-        self.followers.retain(|_, sender| !sender.is_closed());
-        for (shard, sender) in &self.followers {
-            if let Some(replica) = self.copies.get(*shard) {
-                let visible = replica.report().applied;
-                sender.send_if_modified(|known| {
-                    let moved = known.durable != visible;
-                    if moved {
-                        *known = replica.log_view();
-                    }
-                    moved
-                });
-            }
-        }
+        act(&context(&self.environment, &lease))
     }
 }
