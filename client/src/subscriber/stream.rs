@@ -352,10 +352,10 @@ fn age(message: &SubscribeResponse) -> Option<Duration> {
     }
 }
 
-type Standing = (LogPosition, u64, Option<String>, Vec<Answered>);
+type ReportedState = (LogPosition, u64, Option<String>, Vec<Answered>);
 
 /// What is worth a report at once.
-fn standing(status: &Status) -> Standing {
+fn standing(status: &Status) -> ReportedState {
     let (rejected, answers) = (status.refusal().cloned(), status.answers.clone());
     (status.newest, status.shown, rejected, answers)
 }

@@ -25,7 +25,7 @@ pub struct Rules {
 
 /// What a read showed, sorted by account.
 #[derive(Clone)]
-struct Shown<'a> {
+struct BalancesRead<'a> {
     index: u32,
     balances: Vec<(&'a Value, &'a Value)>,
     total: i128,
@@ -39,7 +39,7 @@ pub fn bank(operations: &Operations, rules: Rules) -> Result<CheckResult, InputE
         NIL_BALANCE,
         NEGATIVE_BALANCE,
     ]);
-    let mut first: Option<Shown> = None;
+    let mut first: Option<BalancesRead> = None;
     let mut reads = 0;
     for (index, operation) in operations.all.iter().enumerate() {
         match operations.name(operation) {
@@ -72,7 +72,7 @@ fn understand_transfer(operation: &Operation) -> Result<(), InputError> {
     Err(InputError::at(operation.line, what))
 }
 
-fn shown(index: u32, operation: &Operation) -> Result<Shown<'_>, InputError> {
+fn shown(index: u32, operation: &Operation) -> Result<BalancesRead<'_>, InputError> {
     let wrong = |what| InputError::at(operation.end_line, what);
     let answered = &operation.answered;
     let Value::Map(pairs) = answered else {
@@ -86,14 +86,20 @@ fn shown(index: u32, operation: &Operation) -> Result<Shown<'_>, InputError> {
             _ => return Err(wrong(format!("{balance} of {account} is no whole number"))),
         }
     }
-    Ok(Shown {
+    Ok(BalancesRead {
         index,
         balances: pairs.iter().map(|(account, of)| (account, of)).collect(),
         total,
     })
 }
 
-fn judge(operation: &Operation, shown: &Shown, first: &Shown, rules: Rules, report: &mut Report) {
+fn judge(
+    operation: &Operation,
+    shown: &BalancesRead,
+    first: &BalancesRead,
+    rules: Rules,
+    report: &mut Report,
+) {
     let line = operation.line;
     let both = [first.index, shown.index];
     let alone = [shown.index];
@@ -138,7 +144,7 @@ fn judge(operation: &Operation, shown: &Shown, first: &Shown, rules: Rules, repo
 }
 
 /// Accounts of the one that the other has not.
-fn only_in<'a>(one: &'a Shown, other: &'a Shown) -> impl Iterator<Item = &'a Value> {
+fn only_in<'a>(one: &'a BalancesRead, other: &'a BalancesRead) -> impl Iterator<Item = &'a Value> {
     let has = |account: &Value| other.balances.binary_search_by(|(a, _)| (*a).cmp(account));
     let accounts = one.balances.iter().map(|(account, _)| *account);
     accounts.filter(move |account| has(account).is_err())

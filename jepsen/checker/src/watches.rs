@@ -32,7 +32,7 @@ struct Watched<'a> {
     changes: Vec<(i64, Change<'a>)>,
 }
 
-struct Known<'a> {
+struct WatchedChanges<'a> {
     report: Report,
     /// What may have been written or deleted.
     asked: BTreeSet<Change<'a>>,
@@ -43,7 +43,7 @@ struct Known<'a> {
 }
 
 pub fn watches(operations: &Operations) -> Result<CheckResult, InputError> {
-    let mut known = Known {
+    let mut known = WatchedChanges {
         report: Report::new(&[MISSED, REPEATED, REORDERED, DIFFERENT, INVENTED, RAN_TWICE]),
         asked: BTreeSet::new(),
         changes: BTreeMap::new(),
@@ -80,7 +80,7 @@ pub fn watches(operations: &Operations) -> Result<CheckResult, InputError> {
     Ok(report.result_unless((told == 0).then(|| "no watch told anything".to_string())))
 }
 
-impl<'a> Known<'a> {
+impl<'a> WatchedChanges<'a> {
     fn on_asked(&mut self, number: u32, operation: &'a Operation) {
         let key = operation.key.as_ref().unwrap_or(&Value::Nil);
         self.asked.insert((key, &operation.asked));

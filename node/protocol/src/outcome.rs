@@ -218,10 +218,10 @@ impl OpResult {
 /// The results of a request, one for each operation; used like a list. Most requests have one, which needs no memory of its own:
 /// outcomes are copied for the answer, for the dedup entry, and for who asks again.
 #[derive(Clone)]
-pub struct Results(Held);
+pub struct Results(OneOrMany);
 
 #[derive(Clone)]
-enum Held {
+enum OneOrMany {
     One(OpResult),
     /// None, or several.
     Many(Vec<OpResult>),
@@ -230,19 +230,19 @@ enum Held {
 impl Results {
     pub fn push(&mut self, result: OpResult) {
         self.0 = match std::mem::take(self).0 {
-            Held::Many(results) if results.is_empty() => Held::One(result),
-            Held::Many(mut results) => {
+            OneOrMany::Many(results) if results.is_empty() => OneOrMany::One(result),
+            OneOrMany::Many(mut results) => {
                 results.push(result);
-                Held::Many(results)
+                OneOrMany::Many(results)
             }
-            Held::One(first) => Held::Many(vec![first, result]),
+            OneOrMany::One(first) => OneOrMany::Many(vec![first, result]),
         };
     }
 }
 
 impl Default for Results {
     fn default() -> Results {
-        Results(Held::Many(Vec::new()))
+        Results(OneOrMany::Many(Vec::new()))
     }
 }
 
@@ -251,8 +251,8 @@ impl Deref for Results {
 
     fn deref(&self) -> &[OpResult] {
         match &self.0 {
-            Held::One(result) => std::slice::from_ref(result),
-            Held::Many(results) => results,
+            OneOrMany::One(result) => std::slice::from_ref(result),
+            OneOrMany::Many(results) => results,
         }
     }
 }
@@ -271,8 +271,8 @@ impl IntoIterator for Results {
 
     fn into_iter(self) -> Self::IntoIter {
         let (one, many) = match self.0 {
-            Held::One(result) => (Some(result), Vec::new()),
-            Held::Many(results) => (None, results),
+            OneOrMany::One(result) => (Some(result), Vec::new()),
+            OneOrMany::Many(results) => (None, results),
         };
         one.into_iter().chain(many)
     }

@@ -25,10 +25,10 @@ pub struct Log<'a> {
 pub struct Subscriber<'a> {
     pub name: &'a Value,
     pub scope: Vec<&'a str>,
-    pub told: Vec<Told<'a>>,
+    pub told: Vec<Notification<'a>>,
 }
 
-pub struct Told<'a> {
+pub struct Notification<'a> {
     pub what: What,
     /// Of the newest committed state that the subscriber had then.
     pub version: Version,
@@ -113,7 +113,9 @@ impl<'a> Subscriber<'a> {
             let name = prefix.name();
             name.ok_or_else(|| unusable(prefix, "a prefix", operation))
         };
-        let told = field("told")?.iter().map(|told| Told::of(told, operation));
+        let told = field("told")?
+            .iter()
+            .map(|told| Notification::of(told, operation));
         Ok(Subscriber {
             name: operation.key.as_ref().unwrap_or(&operation.asked),
             scope: field("scope")?
@@ -130,8 +132,8 @@ impl<'a> Subscriber<'a> {
     }
 }
 
-impl<'a> Told<'a> {
-    fn of(told: &'a Value, operation: &Operation) -> Result<Told<'a>, InputError> {
+impl<'a> Notification<'a> {
+    fn of(told: &'a Value, operation: &Operation) -> Result<Notification<'a>, InputError> {
         let unusable = || {
             unusable(
                 told,
@@ -149,7 +151,7 @@ impl<'a> Told<'a> {
             _ => return Err(unusable()),
         };
         let values = changes(state, operation)?.into_iter();
-        Ok(Told {
+        Ok(Notification {
             what,
             version: version(at, operation)?,
             state: values

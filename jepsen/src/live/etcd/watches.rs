@@ -33,13 +33,13 @@ pub struct Followers {
 }
 
 struct Watching {
-    told: watch::Receiver<Told>,
+    told: watch::Receiver<WatchProgress>,
     /// It ends with this.
     _task: JoinSet<()>,
 }
 
 #[derive(Default)]
-struct Told {
+struct WatchProgress {
     /// The first revision that it is for; 0: it is not made yet, and the server says.
     from: i64,
     /// At which it is opened again.
@@ -62,7 +62,7 @@ impl Followers {
     }
 
     /// Starts it, if it does not run yet.
-    fn told_to(&self, op: &Op) -> watch::Receiver<Told> {
+    fn told_to(&self, op: &Op) -> watch::Receiver<WatchProgress> {
         let follower = op.key.as_ref().and_then(Value::as_int).unwrap_or(0) as usize;
         let start = || Watching::start(self.channels[follower % self.channels.len()].clone(), 0);
         let mut running = self.running();
@@ -114,7 +114,7 @@ impl EtcdClient {
     }
 }
 
-async fn told_up_to(op: &Op, mut told: watch::Receiver<Told>, to: i64) -> Outcome {
+async fn told_up_to(op: &Op, mut told: watch::Receiver<WatchProgress>, to: i64) -> Outcome {
     let _ = timeout(OPERATION_LIMIT, told.wait_for(|told| told.next > to)).await;
     let told = told.borrow();
     if told.next <= to {
@@ -135,10 +135,10 @@ async fn told_up_to(op: &Op, mut told: watch::Receiver<Told>, to: i64) -> Outcom
 impl Watching {
     /// `from` 0: for what comes from now on.
     fn start(channel: Channel, from: i64) -> Watching {
-        let (tell, told) = watch::channel(Told {
+        let (tell, told) = watch::channel(WatchProgress {
             from,
             next: from,
-            ..Told::default()
+            ..WatchProgress::default()
         });
         let mut task = JoinSet::new();
         task.spawn(async move {
@@ -154,7 +154,10 @@ impl Watching {
 }
 
 /// Tells why it ended.
-async fn watch_once(channel: &Channel, tell: &watch::Sender<Told>) -> Result<String, Status> {
+async fn watch_once(
+    channel: &Channel,
+    tell: &watch::Sender<WatchProgress>,
+) -> Result<String, Status> {
     let keys = prefix(WATCHED_PREFIX);
     let request_union = Some(RequestUnion::CreateRequest(WatchCreateRequest {
         key: keys.key,
@@ -173,7 +176,7 @@ async fn watch_once(channel: &Channel, tell: &watch::Sender<Told>) -> Result<Str
     Ok("the stream ended".to_string())
 }
 
-impl Told {
+impl WatchProgress {
     fn note(&mut self, answer: WatchResponse) {
         if answer.created && self.from == 0 {
             self.from = answer.header.map_or(0, |header| header.revision) + 1;

@@ -161,7 +161,7 @@ impl Drop for Network {
 }
 
 /// A packet under way. The heap gives the largest first, so the order is turned round.
-struct Held {
+struct DelayedPacket {
     due: Instant,
     /// Of two that are due at once the older one goes first.
     order: u64,
@@ -169,32 +169,32 @@ struct Held {
     packet: Vec<u8>,
 }
 
-impl Ord for Held {
-    fn cmp(&self, other: &Held) -> std::cmp::Ordering {
+impl Ord for DelayedPacket {
+    fn cmp(&self, other: &DelayedPacket) -> std::cmp::Ordering {
         (other.due, other.order).cmp(&(self.due, self.order))
     }
 }
 
-impl PartialOrd for Held {
-    fn partial_cmp(&self, other: &Held) -> Option<std::cmp::Ordering> {
+impl PartialOrd for DelayedPacket {
+    fn partial_cmp(&self, other: &DelayedPacket) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Held {
-    fn eq(&self, other: &Held) -> bool {
+impl PartialEq for DelayedPacket {
+    fn eq(&self, other: &DelayedPacket) -> bool {
         self.order == other.order
     }
 }
 
-impl Eq for Held {}
+impl Eq for DelayedPacket {}
 
 struct Carrier {
     shared: Arc<Shared>,
     addresses: Vec<Ipv4Addr>,
     devices: Vec<OwnedFd>,
     dice: Dice,
-    held: BinaryHeap<Held>,
+    held: BinaryHeap<DelayedPacket>,
     held_bytes: usize,
     order: u64,
 }
@@ -285,7 +285,7 @@ impl Carrier {
         }
         self.held_bytes += packet.len();
         self.order += 1;
-        self.held.push(Held {
+        self.held.push(DelayedPacket {
             due,
             order: self.order,
             to,

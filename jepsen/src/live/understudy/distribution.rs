@@ -31,13 +31,13 @@ pub type Line = (String, [i64; 2], BTreeMap<String, i64>);
 
 /// What is known of a run's subscribers.
 #[derive(Default)]
-pub struct Shown {
+pub struct SubscriberLogs {
     logs: OnceLock<Vec<PathBuf>>,
     /// The last record that changed something, as the log was read.
     end: Mutex<LogPosition>,
 }
 
-impl Shown {
+impl SubscriberLogs {
     fn end(&self) -> LogPosition {
         *self.end.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -162,7 +162,7 @@ impl Understudy {
 /// A client of the workload `rollout`.
 pub struct Publisher {
     pub namespace: Namespace,
-    pub shown: Arc<Shown>,
+    pub shown: Arc<SubscriberLogs>,
     /// Its connections live as long as this.
     pub _client: understudy_client::Client,
 }

@@ -95,7 +95,7 @@ pub struct Understudy {
     /// Once a worker that speaks etcd v3 needs them.
     nodes: OnceLock<etcd::Members>,
     logs: Arc<logs::Logs>,
-    shown: Arc<distribution::Shown>,
+    shown: Arc<distribution::SubscriberLogs>,
     /// Of the managers, in their places: whoever comes in the place of one that left has a new id.
     managers: Mutex<Managers>,
     /// Whoever still runs the older version.

@@ -112,7 +112,7 @@ impl ClusterControl {
         let worker = Worker {
             group,
             controller: Controller::new(control),
-            known: Known::default(),
+            known: LeaderState::default(),
             dispatcher,
             waiting: BTreeMap::new(),
             founding: settings.founding,
@@ -224,7 +224,7 @@ fn in_micros(length: Duration) -> understudy_protocol::time::Duration {
 
 /// What the controller was told of who leads.
 #[derive(Default, PartialEq)]
-struct Known {
+struct LeaderState {
     leading: Option<Leadership>,
     leader: Option<u64>,
 }
@@ -232,7 +232,7 @@ struct Known {
 struct Worker {
     group: Group,
     controller: Controller,
-    known: Known,
+    known: LeaderState,
     dispatcher: Dispatcher,
     /// Heartbeats of this turn, by process and sequence.
     waiting: BTreeMap<(ProcessId, u64), oneshot::Sender<HeartbeatAnswer>>,
@@ -367,7 +367,7 @@ impl Worker {
     }
 
     fn leadership_news(&mut self) -> Vec<Input> {
-        let now = Known {
+        let now = LeaderState {
             leading: self.group.leadership(),
             leader: self.group.leader().leader,
         };

@@ -96,7 +96,7 @@ async fn until_due(tables: Option<watch::Receiver<()>>, next: Option<Instant>) {
 #[cfg(test)]
 mod tests {
     use super::super::Access;
-    use super::super::who::Standing;
+    use super::super::who::CallerKind;
     use super::*;
     use crate::clock;
     use std::future::poll_fn;
@@ -171,7 +171,7 @@ mod tests {
         };
         let token = Some(row.sha256);
         tables.take(AccessUpdate::TokenCreated(row));
-        let standing = Standing::Client { token };
+        let standing = CallerKind::Client { token };
         let mut by_token = open(tables.1.named("bob".into(), standing, None, ""));
         assert_eq!(end(&mut by_token).await, Reason::Unauthenticated);
         tables.1.wait_for_tables(Duration::from_secs(2));

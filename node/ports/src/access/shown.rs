@@ -3,7 +3,7 @@
 use super::Access;
 use super::audit::{Entry, Event};
 use super::calls::{Needs, needs};
-use super::who::{Member, Standing, Who};
+use super::who::{CallerKind, Member, Who};
 use crate::clock;
 use crate::tls::{Caller, Certificate, Role};
 use axum::http::HeaderMap;
@@ -28,11 +28,11 @@ const NOBODY: &str = "nobody";
 pub fn on_behalf(who: &Who) -> (&'static str, String) {
     let name = who.name();
     let said = match who.standing() {
-        Standing::Admin => format!("{ADMIN}{name}"),
-        Standing::Client { .. } => format!("{CLIENT}{name}"),
-        Standing::Nobody => NOBODY.to_string(),
+        CallerKind::Admin => format!("{ADMIN}{name}"),
+        CallerKind::Client { .. } => format!("{CLIENT}{name}"),
+        CallerKind::Nobody => NOBODY.to_string(),
         // It asks for itself again.
-        Standing::Member(_) => String::new(),
+        CallerKind::Member(_) => String::new(),
     };
     (CALLER, URL_SAFE_NO_PAD.encode(said))
 }
@@ -50,7 +50,7 @@ impl Access {
             Some(caller) if caller.is_encrypted() => {
                 self.shown(caller.certificate(), headers, path)
             }
-            _ => Ok((Standing::Nobody, "".into())),
+            _ => Ok((CallerKind::Nobody, "".into())),
         };
         let (standing, name) =
             shown.inspect_err(|refused| self.tell_of_stranger(headers, address, path, refused))?;
@@ -86,12 +86,12 @@ impl Access {
         certificate: Option<&Certificate>,
         headers: &HeaderMap,
         path: &str,
-    ) -> Result<(Standing, Arc<str>), Failure> {
+    ) -> Result<(CallerKind, Arc<str>), Failure> {
         if let Some(token) = token(headers) {
             let sha256 = sha256(token);
             let name = self.owner(&sha256)?;
             return Ok((
-                Standing::Client {
+                CallerKind::Client {
                     token: Some(sha256),
                 },
                 name,
@@ -116,11 +116,11 @@ impl Access {
         }
         let name = certificate.name.as_str().into();
         let standing = match () {
-            () if is(Role::Admin) => Standing::Admin,
-            () if is(Role::Node) => Standing::Member(Member::Node),
-            () if is(Role::Manager) => Standing::Member(Member::Manager),
-            () if is(Role::Agent) => Standing::Member(Member::Agent),
-            () => Standing::Client { token: None },
+            () if is(Role::Admin) => CallerKind::Admin,
+            () if is(Role::Node) => CallerKind::Member(Member::Node),
+            () if is(Role::Manager) => CallerKind::Member(Member::Manager),
+            () if is(Role::Agent) => CallerKind::Member(Member::Agent),
+            () => CallerKind::Client { token: None },
         };
         Ok((standing, name))
     }
@@ -155,19 +155,19 @@ fn sha256(text: &[u8]) -> [u8; 32] {
 }
 
 /// For whom a node asks. `None`: for itself. What cannot be read does not give the caller the node's own rights.
-fn told(said: &[u8]) -> Result<Option<(Standing, Arc<str>)>, Failure> {
+fn told(said: &[u8]) -> Result<Option<(CallerKind, Arc<str>)>, Failure> {
     let bytes = URL_SAFE_NO_PAD.decode(said).ok();
     let text = bytes.and_then(|bytes| String::from_utf8(bytes).ok());
     let behalf = text.as_deref().and_then(|said| {
         if let Some(name) = said.strip_prefix(ADMIN) {
-            return Some(Some((Standing::Admin, name.into())));
+            return Some(Some((CallerKind::Admin, name.into())));
         }
         if let Some(name) = said.strip_prefix(CLIENT) {
-            return Some(Some((Standing::Client { token: None }, name.into())));
+            return Some(Some((CallerKind::Client { token: None }, name.into())));
         }
         match said {
             "" => Some(None),
-            NOBODY => Some(Some((Standing::Nobody, "".into()))),
+            NOBODY => Some(Some((CallerKind::Nobody, "".into()))),
             _ => None,
         }
     });
@@ -228,11 +228,11 @@ mod tests {
     fn whoever_a_node_names_is_who_it_was() {
         let access = access(&[AccessUpdate::Switched(true)]);
         for standing in [
-            Standing::Admin,
-            Standing::Client { token: None },
-            Standing::Nobody,
+            CallerKind::Admin,
+            CallerKind::Client { token: None },
+            CallerKind::Nobody,
         ] {
-            let name: Arc<str> = if standing == Standing::Nobody {
+            let name: Arc<str> = if standing == CallerKind::Nobody {
                 ""
             } else {
                 "Ä b"
@@ -242,10 +242,10 @@ mod tests {
             let said = told(on_behalf(&who).1.as_bytes());
             assert_eq!(said, Ok(Some((standing, name))));
         }
-        let member = access.named("n1".into(), Standing::Member(Member::Node), None, "");
+        let member = access.named("n1".into(), CallerKind::Member(Member::Node), None, "");
         assert_eq!(told(on_behalf(&member).1.as_bytes()), Ok(None));
         assert!(member.asks(()).metadata().is_empty() && member.is_server());
-        let agent = access.named("a1".into(), Standing::Member(Member::Agent), None, "");
+        let agent = access.named("a1".into(), CallerKind::Member(Member::Agent), None, "");
         assert!(agent.is_member() && !agent.is_server());
         assert!(told(b"nonsense").is_err() && told(b"!").is_err());
     }
@@ -273,7 +273,7 @@ mod tests {
     fn only_a_node_says_for_whom_it_asks_and_nobody_gets_its_rights_by_saying_it_badly() {
         const READ: &str = "/understudy.v1.Objects/Read";
         let on = access(&[AccessUpdate::Switched(true)]);
-        let carol = on.named("carol".into(), Standing::Admin, None, "");
+        let carol = on.named("carol".into(), CallerKind::Admin, None, "");
         let headers = |said: &str| {
             let header = HeaderName::from_static(CALLER);
             HeaderMap::from_iter([(header, said.parse().unwrap())])
@@ -315,7 +315,7 @@ mod tests {
         let path = folder.path().join("audit.log");
         let access = access(&[AccessUpdate::Switched(true)]);
         access.audit_to(Audit::start(&path).unwrap());
-        let carol = access.named("carol".into(), Standing::Admin, None, "Cluster.DrainNode");
+        let carol = access.named("carol".into(), CallerKind::Admin, None, "Cluster.DrainNode");
         carol.begins(|| "DrainNode".to_string());
         carol.begins(|| "drain node 1".to_string());
         carol.ended(|| Outcome::Done);

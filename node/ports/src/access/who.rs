@@ -26,7 +26,7 @@ pub struct Who {
 struct Inner {
     access: Access,
     name: Arc<str>,
-    standing: Standing,
+    standing: CallerKind,
     address: Option<SocketAddr>,
     /// The path of the call.
     call: String,
@@ -40,7 +40,7 @@ struct Inner {
 
 /// As what somebody calls.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum CallerKind {
     /// A process of the cluster, for itself: the one of its roles with which it may do most.
     Member(Member),
     /// By certificate.
@@ -68,7 +68,7 @@ impl Access {
     pub(super) fn named(
         &self,
         name: Arc<str>,
-        standing: Standing,
+        standing: CallerKind,
         address: Option<SocketAddr>,
         call: &str,
     ) -> Who {
@@ -88,12 +88,12 @@ impl Access {
 
     /// This node, for what it does by itself.
     pub fn itself(&self) -> Who {
-        self.named("".into(), Standing::Member(Member::Node), None, "")
+        self.named("".into(), CallerKind::Member(Member::Node), None, "")
     }
 
     /// A client of that name, for measurements and tests.
     pub fn client(&self, name: &str) -> Who {
-        let standing = Standing::Client { token: None };
+        let standing = CallerKind::Client { token: None };
         self.named(name.into(), standing, None, "")
     }
 }
@@ -132,17 +132,17 @@ impl Who {
         &self.inner.name
     }
 
-    pub(super) fn standing(&self) -> &Standing {
+    pub(super) fn standing(&self) -> &CallerKind {
         &self.inner.standing
     }
 
     pub fn is_authenticated(&self) -> bool {
-        self.inner.standing != Standing::Nobody
+        self.inner.standing != CallerKind::Nobody
     }
 
     /// Whether its certificate says that it may do everything.
     pub fn is_certified_admin(&self) -> bool {
-        self.inner.standing == Standing::Admin
+        self.inner.standing == CallerKind::Admin
     }
 
     /// Whether it may administrate the cluster, by certificate or grant.
@@ -153,20 +153,20 @@ impl Who {
             let name = self.inner.name.clone();
             Rights { name, extent }.covers(Right::Admin, On::Cluster)
         };
-        let is_client = matches!(self.inner.standing, Standing::Client { .. });
+        let is_client = matches!(self.inner.standing, CallerKind::Client { .. });
         self.is_certified_admin() || (is_client && granted())
     }
 
     /// Whether a process of the cluster asks for itself.
     pub fn is_member(&self) -> bool {
-        matches!(self.inner.standing, Standing::Member(_))
+        matches!(self.inner.standing, CallerKind::Member(_))
     }
 
     /// Whether a manager or a node asks for itself, and not an agent.
     pub fn is_server(&self) -> bool {
         matches!(
             self.inner.standing,
-            Standing::Member(Member::Node | Member::Manager)
+            CallerKind::Member(Member::Node | Member::Manager)
         )
     }
 
@@ -197,17 +197,17 @@ impl Who {
         let access = &self.inner.access;
         match self.inner.standing {
             // Their certificates say it, also where nothing else is known.
-            Standing::Member(member) if !access.is_known() => Ok(Rights {
+            CallerKind::Member(member) if !access.is_known() => Ok(Rights {
                 name: self.inner.name.clone(),
                 extent: Extent::of_member(member, Arc::default()),
             }),
-            Standing::Admin | Standing::Member(_) => self.rights_by(&access.table()),
+            CallerKind::Admin | CallerKind::Member(_) => self.rights_by(&access.table()),
             _ => self.rights_by(&*access.current()?),
         }
     }
 
     fn rights_by(&self, table: &Table) -> Result<Rights, Failure> {
-        if let Standing::Client {
+        if let CallerKind::Client {
             token: Some(sha256),
         } = &self.inner.standing
         {
@@ -216,10 +216,10 @@ impl Who {
         let granted = || table.grants_of(self.name()).unwrap_or_default();
         let extent = match &self.inner.standing {
             _ if !table.is_on() => Extent::Everything,
-            Standing::Admin => Extent::Everything,
-            Standing::Member(member) => Extent::of_member(*member, granted()),
-            Standing::Client { .. } => Extent::Granted(granted()),
-            Standing::Nobody => {
+            CallerKind::Admin => Extent::Everything,
+            CallerKind::Member(member) => Extent::of_member(*member, granted()),
+            CallerKind::Client { .. } => Extent::Granted(granted()),
+            CallerKind::Nobody => {
                 let why = "in plain text nobody knows who calls, and this cluster goes by grants: use TLS, with a certificate (--tls-cert) \
                            or a token";
                 return Err(Failure::no(Reason::Unauthenticated, why));
@@ -267,7 +267,7 @@ impl Who {
     pub(super) fn still(&self) -> Result<Option<Duration>, Failure> {
         let (open, access) = (self.inner.open.lock().clone(), &self.inner.access);
         let token = match &self.inner.standing {
-            Standing::Client { token } => token.as_ref(),
+            CallerKind::Client { token } => token.as_ref(),
             _ => None,
         };
         if open.is_none() && token.is_none() {
@@ -351,13 +351,13 @@ impl fmt::Display for Inner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = &self.name;
         match &self.standing {
-            Standing::Member(_) => write!(f, "member {name}"),
-            Standing::Admin => write!(f, "admin {name}"),
-            Standing::Client { token: None } => write!(f, "client {name}"),
-            Standing::Client {
+            CallerKind::Member(_) => write!(f, "member {name}"),
+            CallerKind::Admin => write!(f, "admin {name}"),
+            CallerKind::Client { token: None } => write!(f, "client {name}"),
+            CallerKind::Client {
                 token: Some(sha256),
             } => write!(f, "client {name}, by token {}", token_id(sha256)),
-            Standing::Nobody => f.write_str("somebody in plain text"),
+            CallerKind::Nobody => f.write_str("somebody in plain text"),
         }
     }
 }
@@ -390,7 +390,7 @@ pub(super) mod tests {
         let access = access(&[]);
         access.wait_for_tables(Duration::ZERO);
         let may = |member, right, on: On<'_>| {
-            let member = access.named("n1".into(), Standing::Member(member), None, "");
+            let member = access.named("n1".into(), CallerKind::Member(member), None, "");
             member.may(right, on).is_ok()
         };
         for member in [Member::Node, Member::Manager, Member::Agent] {
@@ -415,7 +415,7 @@ pub(super) mod tests {
         assert!(cluster(&access, "bob").is_err() && cluster(&access, "carol").is_ok());
         assert!(access.client("carol").is_admin() && !access.client("bob").is_admin());
         assert!(!access.client("carol").is_certified_admin());
-        let nobody = access.named("".into(), Standing::Nobody, None, "");
+        let nobody = access.named("".into(), CallerKind::Nobody, None, "");
         assert_eq!(nobody.rights().unwrap_err().reason, Reason::Unauthenticated);
         assert!(access.client("bob").may_use(Some("bob")) && access.client("bob").may_use(None));
         assert!(!access.client("bob").may_use(Some("carol")));

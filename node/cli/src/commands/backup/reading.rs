@@ -24,7 +24,7 @@ const ORPHANS_ATTEMPTS: u32 = 3;
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// What somebody has of a shard already: a record, and the running checksum there.
-type Known = (v1::Pair, u64);
+type SavedPosition = (v1::Pair, u64);
 
 /// A backup under way.
 pub(super) struct Making<'a> {
@@ -34,7 +34,7 @@ pub(super) struct Making<'a> {
     progress: Progress,
     manifest: Manifest,
     /// Of the shards of the backup that this one goes on from, by their ids.
-    known: HashMap<u64, Known>,
+    known: HashMap<u64, SavedPosition>,
 }
 
 /// Why something was not read.

@@ -13,21 +13,21 @@ pub struct FileParts {
     /// It is given when what comes after it was read. So the last one, with which a shard is whole, comes only out of files that are
     /// what was written.
     next: Option<v1::ShardPart>,
-    told: Told,
+    told: SharedFindings,
 }
 
 /// What became known of files that somebody else reads.
 #[derive(Clone, Default)]
-pub struct Told(Arc<Mutex<Known>>);
+pub struct SharedFindings(Arc<Mutex<Findings>>);
 
 #[derive(Default)]
-struct Known {
+struct Findings {
     bad: Option<BadBackup>,
     epoch: u64,
 }
 
-impl Told {
-    fn known(&self) -> MutexGuard<'_, Known> {
+impl SharedFindings {
+    fn known(&self) -> MutexGuard<'_, Findings> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -48,13 +48,13 @@ impl FileParts {
             files: files.into_iter(),
             reader: None,
             next: None,
-            told: Told::default(),
+            told: SharedFindings::default(),
         };
         parts.next = parts.read();
         parts
     }
 
-    pub fn told(&self) -> Told {
+    pub fn told(&self) -> SharedFindings {
         self.told.clone()
     }
 

@@ -29,14 +29,14 @@ const PROMOTED_LIMIT: Duration = Duration::from_secs(5);
 const PROGRESS_LIMIT: Duration = Duration::from_secs(1);
 
 /// What all copies of a shard told.
-struct Shown {
+struct DescribedShard {
     shard: ShardId,
     entry: ShardRow,
     chosen: CopyId,
     told: BTreeMap<CopyId, Result<DescribedCopy, String>>,
 }
 
-impl Shown {
+impl DescribedShard {
     /// `None`: the chosen copy does not answer, or cannot serve.
     fn state(&self) -> Option<ShownState> {
         let chosen = self.told.get(&self.chosen)?.as_ref().ok()?;
@@ -281,8 +281,8 @@ impl ForcedPromotion<'_> {
         chosen: CopyId,
         after: Option<LogPosition>,
         limit: u32,
-    ) -> Shown {
-        let mut shown = Shown {
+    ) -> DescribedShard {
+        let mut shown = DescribedShard {
             shard,
             chosen,
             told: BTreeMap::new(),

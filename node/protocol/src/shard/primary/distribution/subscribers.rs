@@ -22,7 +22,7 @@ const COMES_AGAIN: Duration = Duration::from_millis(10_000);
 
 #[derive(Debug, Default)]
 pub struct Subscribers {
-    known: BTreeMap<SubscriberId, Known>,
+    known: BTreeMap<SubscriberId, SubscriberEntry>,
     /// To be logged.
     changes: BTreeMap<SubscriberId, Change>,
     /// How many callers wait for that.
@@ -35,7 +35,7 @@ pub struct Subscribers {
 }
 
 #[derive(Debug)]
-struct Known {
+struct SubscriberEntry {
     subscriber: Subscriber,
     /// The record that says so.
     since: LogPosition,
@@ -58,7 +58,7 @@ impl Subscribers {
         since: LogPosition,
         now: Instant,
     ) {
-        let known = Known {
+        let known = SubscriberEntry {
             subscriber,
             since,
             heard: now,
@@ -183,7 +183,7 @@ impl Subscribers {
             }
         }
         self.next_sweep = now + SWEEP_EVERY;
-        let is_silent = |(id, known): &(&SubscriberId, &Known)| {
+        let is_silent = |(id, known): &(&SubscriberId, &SubscriberEntry)| {
             now.since(known.heard) >= known.subscriber.keep && !is_asked(**id)
         };
         let silent: Vec<_> = self
