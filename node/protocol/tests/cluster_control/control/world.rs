@@ -1,5 +1,10 @@
 //! A modelled cluster in virtual time: managers with a modelled log between them, nodes with modelled copies, and a
 //! network that delays, loses and repeats. It checks after every step what must never be.
+//!
+//! It is not the simulator of `understudy-jepsen`, for the walks need what that one cannot give. Here a copy is four numbers, so minutes of
+//! a cluster's time cost little. A test stops between two steps, gets the answer to a command at once, and reads or replaces any
+//! manager's tables. The simulator's managers are driven by its queue of events and answer only in packets; and to use them, these
+//! tests would compile the simulator after each change of a rule.
 
 use super::former::Former;
 use std::collections::{BTreeMap, BTreeSet};
