@@ -48,6 +48,14 @@ pub(super) struct Sent {
 }
 
 impl Inner {
+    /// A manager that is being removed has no folder in the tables any more, and is in the life in which it answered last.
+    fn life(&self, manager: u64, bound: &str) -> u64 {
+        match self.upto.get(&manager) {
+            Some((last, _)) if bound.is_empty() => last.life,
+            _ => lives::life(bound),
+        }
+    }
+
     fn has(&mut self, manager: u64, following: Following, last: u64) {
         let known = self.upto.entry(manager).or_insert((following, last));
         *known = match known.0 == following {
@@ -69,9 +77,9 @@ impl Acknowledged {
         let index = |id: LogId| id.index;
         let follows = call.prev_log_id.map(index);
         let last = call.entries.last().map(|entry| entry.log_id.index);
-        let (vote, life) = (call.vote, lives::life(bound));
-        let following = Following { vote, life };
         let inner = self.inner.lock();
+        let (vote, life) = (call.vote, inner.life(manager, bound));
+        let following = Following { vote, life };
         let known = inner.upto.get(&manager);
         let known = known.filter(|(known, _)| *known == following);
         Sent {
@@ -98,15 +106,15 @@ impl Acknowledged {
     }
 
     pub(super) fn took_snapshot(&self, manager: u64, bound: &str, vote: Vote, last: u64) {
-        let life = lives::life(bound);
-        self.inner
-            .lock()
-            .has(manager, Following { vote, life }, last);
+        let mut inner = self.inner.lock();
+        let life = inner.life(manager, bound);
+        inner.has(manager, Following { vote, life }, last);
     }
 
     /// Whether it lacks what it acknowledged with that folder.
     pub(super) fn is_set_back(&self, manager: u64, bound: &str) -> bool {
-        self.inner.lock().set_back.get(&manager) >= Some(&lives::life(bound))
+        let inner = self.inner.lock();
+        inner.set_back.get(&manager) >= Some(&inner.life(manager, bound))
     }
 
     /// The folder that a call names.
@@ -173,7 +181,8 @@ mod tests {
         assert_eq!(known.to_call(2, &next), next, "it has promised nothing");
 
         known.took_snapshot(2, &next, call(1, 0).vote, 20);
+        assert!(!known.is_set_back(2, ""), "also while it is removed");
         known.answered(&known.sends(2, &next, &call(1, 20)), &lacks);
-        assert!(known.is_set_back(2, &next));
+        assert!(known.is_set_back(2, &next) && known.is_set_back(2, ""));
     }
 }

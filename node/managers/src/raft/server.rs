@@ -134,7 +134,12 @@ pub(super) async fn dispatch(group: &Group, request: RaftRequest) -> Result<Byte
     // Whoever leads offers that to the others when it ends, and they may have ended just before. openraft would tell it as an error.
     group.check_running()?;
     let admission = group.identity().admission();
-    if request.kind() != Kind::Append && admission.sits_out() {
+    let is_for_one_that_sits_out = match request.kind() {
+        Kind::Append => true,
+        Kind::Vote | Kind::PreVote => request.target_folder == admission.folder(),
+        Kind::TransferLeader | Kind::Unspecified => false,
+    };
+    if !is_for_one_that_sits_out && admission.sits_out() {
         return Err(admission.not_taken_in().into());
     }
     match request.kind() {

@@ -4,9 +4,10 @@
 //! later (`lives`), or when its log is gone (`folder`). Then it comes in as a new folder does (`admission`):
 //!
 //! 1. It draws a new id for its folder, and stores with it that it *sits out*. It refuses every call that does not bear this id, and
-//!    tells the id in the refusal. It gives no vote, asks for none, and calls nobody as a leader.
-//! 2. The leader binds the id in the tables. Whoever has applied that calls the manager by it, and is followed.
-//! 3. When its own tables have the binding, it stores that it takes part, and votes again.
+//!    tells the id in the refusal. It asks for no vote, and calls nobody as a leader.
+//! 2. The leader binds the id in the tables. Whoever has applied that calls the manager by it, and is followed or voted for. Without that
+//!    vote the group could stand still for good, if it lost its leader now: the manager catches up from a leader only.
+//! 3. When its own tables have the binding, it stores that it takes part, and is a manager like the others.
 //!
 //! Nothing in the folder is given up for that. An earlier state of a log is the log of a manager that was away, and Raft mends it as such.
 //!
@@ -16,12 +17,13 @@
 //! the binding, from a leader of some term T, after everything that it has forgotten.
 //!
 //! - **Entries.** Whatever was committed with a forgotten acknowledgement is before the binding in that leader's log. So it is on a
-//!   majority again, and the manager has it before it votes. What it acknowledges meanwhile, it has.
+//!   majority again. Until the manager has it too, it votes only for who has applied the binding, and so has it. What it acknowledges
+//!   meanwhile, it has.
 //! - **Votes of terms after T.** They went to candidates that asked before the binding was written, with logs that lack it. Every majority
 //!   has another manager that took the binding. That one had not voted after T then, and refuses such a log since. So they elect nobody,
 //!   and the manager may vote in those terms again.
-//! - **Votes up to T.** Who calls by the new id has the binding, so it leads in T or later. The manager stores that leader's vote before
-//!   it takes an entry: it follows no earlier leader, and votes in none of those terms again.
+//! - **Votes up to T.** Who calls by the new id has the binding, so it leads in T or later, or stands after T. The manager stores the
+//!   caller's vote before it answers: it follows no earlier leader, and votes in none of those terms again.
 //!
 //! Without a majority of others nothing is bound: the manager waits, also across restarts, and the group stands still. With two managers
 //! that is always so. And one that went back to when it was the only manager may have elected itself and written another history: it is

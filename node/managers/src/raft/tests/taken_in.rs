@@ -94,7 +94,7 @@ async fn who_was_set_back_counts_in_no_majority_before_the_others_took_it_in() {
     let patience = 4 * steady().election_timeout_max;
     assert!(cluster.group(leader).read(patience).await.is_err());
 
-    // Not even for a candidate that knows its new id.
+    // Not even where the call was admitted just before it was told.
     let vote = Vote::from_leader_id(
         LeaderId {
             term: 99,
@@ -192,4 +192,47 @@ async fn who_went_back_to_when_it_was_alone_is_not_taken_in() {
     assert!(admission(&cluster, 1).notice_loss(&ended).is_err());
     assert!(exclusion(&cluster, 1).is_some());
     assert!(!admission(&cluster, 1).sits_out());
+}
+
+/// The one that is left has the binding, and with it all that was forgotten.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_group_goes_on_when_the_leader_ends_between_binding_and_catching_up() {
+    let mut cluster = Cluster::start_with(3, steady()).await;
+    let [leader, follower, other] = roles(&cluster).await;
+    let kept = stop_and_keep(&mut cluster, follower).await;
+    assert!(!cluster.has(follower, 1).await);
+    cluster.kill(other).await;
+    cluster.put(leader, 1).await;
+    set_back(&mut cluster, follower, &kept).await;
+    let known = cluster.group(leader).links().acknowledged();
+    until("it has asked", || !known.asking().is_empty()).await;
+    let folder = admission(&cluster, follower).folder();
+    cluster.kill(follower).await;
+    cluster.restart(other).await;
+    let bound = || admission(&cluster, other).folder_of(follower) == folder;
+    until("it is bound", bound).await;
+
+    cluster.kill(leader).await;
+    cluster.restart(follower).await;
+    until_taken_in(&cluster, follower, 1).await;
+    assert!(cluster.has(follower, 1).await);
+}
+
+/// Its folder is unbound first, and the change of the managers needs its answers after that.
+#[tokio::test(flavor = "multi_thread")]
+async fn who_was_taken_in_again_counts_while_it_is_removed() {
+    let mut cluster = Cluster::start_with(3, steady()).await;
+    let [leader, follower, other] = roles(&cluster).await;
+    let kept = stop_and_keep(&mut cluster, follower).await;
+    for sequence in 1..=2 {
+        cluster.put(leader, sequence).await;
+        assert!(cluster.has(follower, sequence).await);
+    }
+    set_back(&mut cluster, follower, &kept).await;
+    until_taken_in(&cluster, follower, 1).await;
+    for id in [other, follower] {
+        let removed = cluster.group(leader).remove_manager(id, LIMIT);
+        removed.await.unwrap();
+    }
+    cluster.put(leader, 3).await;
 }
