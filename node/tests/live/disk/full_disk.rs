@@ -59,6 +59,29 @@ impl FailingDisk {
     fn fail(&self) -> PathBuf {
         self.below.fill_to(0)
     }
+
+    /// The kernel also writes by itself, about every half minute. What failed of that it tells the next who syncs, however sound the disk
+    /// is by then, and a node that is told so at its start ends.
+    fn mend(&self, filler: &Path) {
+        std::fs::remove_file(filler).unwrap();
+        let _ = rustix::fs::syncfs(File::open(&self.top.0).unwrap());
+        take_old_errors(&self.top.0);
+    }
+}
+
+fn take_old_errors(path: &Path) {
+    if path.is_dir() {
+        for entry in std::fs::read_dir(path).unwrap() {
+            take_old_errors(&entry.unwrap().path());
+        }
+    } else if !path.is_file() {
+        return;
+    }
+    let file = File::open(path).unwrap();
+    if file.sync_all().is_err() {
+        let again = file.sync_all();
+        again.unwrap_or_else(|error| panic!("{} is not sound: {error}", path.display()));
+    }
 }
 
 /// Waits until the node is the primary of so many shards as that says.
@@ -130,6 +153,7 @@ async fn it_passes_writes_on(cluster: &LocalCluster, client: &Client) {
         assert!(began.elapsed() < PATIENCE, "{refused}");
         sleep(Duration::from_millis(200)).await;
     }
+    client.session().forget(id);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -208,8 +232,8 @@ async fn a_node_whose_disk_fails_gives_its_primaries_away_and_is_whole_again_on_
     it_passes_writes_on(&cluster, &client).await;
 
     // The disk is sound again, and the process starts anew: what the disk lost it gets from the others.
-    std::fs::remove_file(filler).unwrap();
     cluster.kill(VICTIM).await.unwrap();
+    disk.mend(&filler);
     cluster.restart(VICTIM).unwrap();
     cluster.wait_member_ready(VICTIM, PATIENCE).await.unwrap();
     wait_whole(&client, u32::from(NODES), PATIENCE)
