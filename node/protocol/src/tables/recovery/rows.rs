@@ -10,8 +10,9 @@
 //! Nobody can tell whether those that are missing were cut off together with the lost managers, and went on for a while: with other copies,
 //! or with a lower minimum. So the failover lists them in an open cut, and what they bring back is judged like after a forced one.
 //!
-//! A row that is older than the copies has also forgotten the cuts of the failovers since. In a lazy shard any copy may then have a tail,
-//! also one that is sealed, and nobody knows where the logs part. So a cut before the first record lists them all, until each has followed.
+//! A row that is older than the copies has also forgotten the cuts of the failovers since, and whether a person forced one. So in either
+//! mode any copy may have a tail that was acknowledged, also one that is sealed, and nobody knows where the logs part. A cut before the
+//! first record lists them all, until each has followed.
 
 use super::report::{CopyFound, RecoveryAction, RecoveryReport, ShardFound};
 use super::{HeldCopy, Inventories};
@@ -149,7 +150,7 @@ impl<'a> FoundShard<'a> {
             Epoch::ZERO => self.first,
             epoch => epoch,
         };
-        if row.is_in_sync() || self.last <= known || self.best.is_none() {
+        if self.last <= known || self.best.is_none() {
             return;
         }
         let held = self.copies.iter().filter(|(_, held)| held.present);

@@ -240,6 +240,25 @@ fn a_failover_that_the_tables_forgot_leaves_a_cut() {
     assert_eq!(harness.tables.shard(shard).unwrap().open_cuts, []);
 }
 
+/// A person promoted the second copy, which lacked what the first had committed, and no tables remember it. Everybody answers.
+#[test]
+fn a_forced_promotion_that_the_tables_forgot_leaves_a_cut() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
+    let ends = [(1, 9), (2, 12), (2, 12)];
+    let mut found = [0, 1, 2].map(|n| holds(nodes[n], shard, ends[n]));
+    found[0].tables = Some(known(&harness.tables));
+    harness.tables = recovered(&harness, &found).tables;
+    let promote = RowOp::Promote {
+        epoch: harness.tables.shard(shard).unwrap().begun.unwrap().epoch,
+        promoted: harness.register("n2", 2, "b").unwrap(),
+        last: LogPosition::new(2, 12),
+        sealed: [nodes[1].copy(), nodes[2].copy()].into(),
+    };
+    harness.change(shard, promote).unwrap();
+    let row = harness.tables.shard(shard).unwrap();
+    assert!(row.cut_lists(nodes[0].copy()), "{row:?}");
+}
+
 #[test]
 fn an_in_sync_shard_promotes_only_who_certainly_has_what_was_committed() {
     let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
