@@ -8,7 +8,7 @@
 //! | Is the record in the primary's log? | nothing to do |
 //! | Is there a dedup entry under its id, with the same content and outcome? | nothing to do |
 //! | Is there another dedup entry under its id? | conflict, `outcome-conflict` |
-//! | Was the orphan a conflict, or discarded, before? | it is logged again as such |
+//! | Was the orphan a conflict, or discarded, before? | it is logged again as such; as `may-have-run` if the next answer is yes, for a person may have applied it here |
 //! | May the request have run here, and its dedup entry have been forgotten since? | conflict, `may-have-run` |
 //! | Did the request fail, because of a condition or an operation? | its outcome is recorded again |
 //! | Are all objects that the request read, tested or wrote unchanged since then? | it is applied at a new log position, with its first outcome |
@@ -305,11 +305,17 @@ impl OrphanCheck<'_> {
             let conflict = self.conflict_of(record, before, ConflictReason::OutcomeConflict)?;
             return Ok(decision(conflict, Some(entry)));
         }
+        let may_have_run = may_have_run(self.local, self.context, body.id.client, self.parted)?;
         if let Some(conflict) = before {
-            let conflict = self.conflict_of(record, before, conflict.reason)?;
+            // `cannot-be-told` promises nothing, and warns that the conflict may hold only a part of the write.
+            let reason = match may_have_run && conflict.reason != ConflictReason::CannotBeTold {
+                true => ConflictReason::MayHaveRun,
+                false => conflict.reason,
+            };
+            let conflict = self.conflict_of(record, before, reason)?;
             return Ok(decision(conflict, None));
         }
-        if may_have_run(self.local, self.context, body.id.client, self.parted)? {
+        if may_have_run {
             let conflict = self.conflict_of(record, None, ConflictReason::MayHaveRun)?;
             return Ok(decision(conflict, None));
         }
