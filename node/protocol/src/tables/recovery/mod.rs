@@ -5,6 +5,7 @@
 //! did not answer; and a shard whose primary does not run goes through a failover (`rows`). Relied upon: no process of a store
 //! that did not answer acts any more, which a person says.
 
+mod branch;
 mod clients;
 mod epochs;
 mod held;
@@ -65,7 +66,7 @@ impl<'a> Inventories<'a> {
         let told = |it: &'a Inventory| Some((it.node?, it.tables.as_ref()?));
         let told = || found.iter().filter_map(told);
         let newest = told().max_by_key(|(node, known)| (known.version(), *node));
-        let nodes: Vec<&NodeRow> = match newest.filter(|(_, it)| it.version() > folder.version()) {
+        let nodes: Vec<&NodeRow> = match newest.filter(|(_, it)| folder.is_older_than(it)) {
             Some((_, known)) => known.nodes.iter().collect(),
             None => folder.nodes().collect(),
         };
@@ -200,7 +201,7 @@ impl Tables {
     /// What a node followed is what the managers agreed on, and whole as of its revision.
     fn take_over_newest(&mut self, found: &Inventories) -> Option<(NodeId, Revision)> {
         let (node, known) = found.newest?;
-        if known.version() <= self.version() {
+        if !self.is_older_than(known) {
             return None;
         }
         self.revision = known.revision;

@@ -18,6 +18,7 @@ mod lost_stores;
 mod namespaces;
 mod random;
 mod recovered_again;
+mod recovered_branch;
 mod recovered_sessions;
 mod recovered_sets;
 mod recovery;

@@ -1,0 +1,64 @@
+//! Whether the tables that a node followed are newer than the folder's.
+//!
+//! All entries of the folder's log count, for some may have been acknowledged. But the log of a leader that was deposed ends with entries
+//! that never counted, and the next leader gave their revisions to other changes. So a revision that is as high does not show that the
+//! folder has what the node has. What a node followed was agreed on. If it has a change that the folder does not, the two have parted,
+//! nothing that the folder has beyond that point was agreed on, and the node's tables are the newer ones.
+
+use super::KnownTables;
+use crate::tables::sessions::SessionState;
+use crate::tables::state::Tables;
+use crate::tables::watch::Changed;
+use understudy_proto::ids::{ClientId, Revision};
+
+impl Tables {
+    pub(super) fn is_older_than(&self, known: &KnownTables) -> bool {
+        let own = self.version();
+        // A recovery by an earlier version has no number, but it keeps no change of the time before.
+        let is_near = known.recovery == own.recovery && self.changes_after(known.revision).is_ok();
+        known.version() > own || (is_near && self.parts_from(known))
+    }
+
+    /// Of nodes and namespaces only what every version keeps is compared.
+    fn parts_from(&self, known: &KnownTables) -> bool {
+        let mut shards = known.shards.iter();
+        let mut nodes = known.nodes.iter();
+        let mut namespaces = known.namespaces.iter();
+        let mut sessions = known.sessions.iter();
+        let (settings, access) = (known.settings.as_ref(), known.access.as_ref());
+        shards.any(|(shard, row)| {
+            let is_it =
+                |it: &Changed| matches!(it, Changed::Shard(id, it) if id == shard && it == row);
+            self.shard(*shard) != Some(row) && self.lacks(row.revision, is_it)
+        }) || nodes.any(|node| {
+            let same = (node.process(), node.state);
+            let is_it =
+                |it: &Changed| matches!(it, Changed::Node(it) if (it.process(), it.state) == same);
+            self.lacks(node.revision, is_it)
+        }) || namespaces.any(|namespace| {
+            let is_it =
+                |it: &Changed| matches!(it, Changed::Namespace(it) if it.id == namespace.id);
+            self.lacks(namespace.revision, is_it)
+        }) || sessions.any(|(client, open)| self.lacks_session(*client, *open))
+            || settings.is_some_and(|it| it.revision > self.settings.revision)
+            || access.is_some_and(|it| it.revision > self.access.revision)
+    }
+
+    /// Whether the changes of that revision are kept, and that one is not among them.
+    fn lacks(&self, revision: Revision, is_it: impl Fn(&Changed) -> bool) -> bool {
+        let before = revision.0.checked_sub(1).map(Revision);
+        let kept = before.and_then(|before| self.changes_after(before).ok());
+        kept.is_some_and(|changes| {
+            let mut changes = changes.take_while(|change| change.revision == revision);
+            !changes.any(|change| is_it(&change.what))
+        })
+    }
+
+    /// No session opens again, and none is forgotten before the floor has passed it.
+    fn lacks_session(&self, client: ClientId, open: bool) -> bool {
+        match self.session(client) {
+            Some(row) => row.state == SessionState::Open && !open,
+            None => client.unix_ms() > self.registration_floor_ms(),
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! A recovery from the folder of a leader that was deposed: its log ends with entries that never counted, and the others went on.
+
+use super::TablesHarness;
+use super::recovery::{MANAGERS, NOW, placed, runs};
+use understudy_proto::ids::*;
+use understudy_protocol::tables::recovery::*;
+use understudy_protocol::tables::*;
+
+/// The tables of a leader that was cut off, and took every node for down.
+fn deposed(harness: &mut TablesHarness, nodes: &[ProcessId]) -> Tables {
+    let agreed = harness.tables.clone();
+    nodes.iter().for_each(|node| harness.is_down(node.node));
+    std::mem::replace(&mut harness.tables, agreed)
+}
+
+fn recovered(folder: Tables, followed: &Tables, shard: ShardId, nodes: &[ProcessId]) -> Tables {
+    let found = nodes.iter().zip([9, 9, 4]);
+    let found = found.map(|(node, last)| runs(*node, shard, (1, last), followed));
+    let found: Vec<_> = found.collect();
+    recover(folder, &found, MANAGERS, NOW).unwrap().tables
+}
+
+#[test]
+fn a_copy_that_left_the_set_under_the_next_leader_is_no_candidate() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
+    let folder = deposed(&mut harness, &nodes);
+    let (epoch, copy) = (Epoch(1), nodes[2].copy());
+    let leaves = RowOp::DropInSync { epoch, copy };
+    harness.change(shard, leaves).unwrap();
+    let tables = recovered(folder, &harness.tables, shard, &nodes);
+    let row = tables.shard(shard).unwrap();
+    assert!(row.candidates().all(|it| it != copy), "it lacks writes");
+}
+
+#[test]
+fn a_session_that_ended_under_the_next_leader_is_not_open_again() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+    harness.clock(NOW - 10_000).unwrap();
+    let client = ClientId::from_parts(NOW - 9_000, 1);
+    harness.run(Command::RegisterSession { client }).unwrap();
+    let folder = deposed(&mut harness, &nodes);
+    harness.run(Command::CloseSession { client }).unwrap();
+    let tables = recovered(folder, &harness.tables, shard, &nodes);
+    assert_eq!(tables.session(client).unwrap().state, SessionState::Closed);
+}
+
+#[test]
+fn a_folder_that_is_only_ahead_of_the_nodes_counts() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
+    harness.clock(NOW - 10_000).unwrap();
+    let client = ClientId::from_parts(NOW - 9_000, 1);
+    harness.run(Command::RegisterSession { client }).unwrap();
+    let followed = harness.tables.clone();
+    let (epoch, copy) = (Epoch(1), nodes[2].copy());
+    let leaves = RowOp::DropInSync { epoch, copy };
+    harness.change(shard, leaves).unwrap();
+    harness.is_down(copy.node);
+    harness.run(Command::CloseSession { client }).unwrap();
+    let tables = recovered(harness.tables, &followed, shard, &nodes);
+    assert!(!tables.shard(shard).unwrap().in_sync.contains(&copy));
+    assert_eq!(tables.session(client).unwrap().state, SessionState::Closed);
+}
