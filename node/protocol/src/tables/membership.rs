@@ -195,6 +195,9 @@ impl Membership {
                 known.incarnation = known.ended.next();
                 return Ok((known, true));
             }
+            if let Some(id) = r.node.filter(|id| strict && *id != self.last_id.next()) {
+                return Err(self.keeps_its_id(id));
+            }
             self.last_id = self.last_id.next();
             let fresh = new_row(self.last_id, r);
             return Ok((fresh, true));
@@ -230,6 +233,19 @@ impl Membership {
         new.drain = old.drain;
         assert!(new.incarnation > old.incarnation, "{} goes back", old.id);
         Ok((new, true))
+    }
+
+    /// For a folder of a new name that cannot have its id. Its process would end at another one, and that row would keep the store from
+    /// every other name. It is not simply given the name that goes with the id: after a recovery that may be another machine's.
+    fn keeps_its_id(&self, id: NodeId) -> Refusal {
+        let row = self.nodes.get(&id);
+        let what = match row.filter(|row| row.state != NodeState::Removed) {
+            Some(NodeRow { name, .. }) => format!("is called {name}: give it that name, or"),
+            None => "is not in the cluster:".to_string(),
+        };
+        super::refusal::not_allowed(&format!(
+            "this data folder is of node {id}, which {what} start with an empty folder"
+        ))
     }
 
     /// For a node of a new name.

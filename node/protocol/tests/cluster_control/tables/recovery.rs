@@ -699,14 +699,30 @@ fn a_missing_node_that_no_table_knew_comes_back_under_its_id() {
             node: Some(node),
             ..registration(name, store, "b")
         };
-        harness.register_as(registration).unwrap()
+        harness.register_as(registration)
     };
-    let again = starts("n4", 4, joined.node);
+    let again = starts("n4", 4, joined.node).unwrap();
     assert_eq!(again.copy(), joined.copy());
     assert!(again.incarnation.0 > 1_000, "{again}");
     // Nobody gets an id that is another's, or that may yet be given.
-    assert_ne!(starts("n5", 5, joined.node).node, joined.node);
-    assert_ne!(starts("n6", 6, NodeId(1 << 40)).node, NodeId(1 << 40));
+    assert!(starts("n5", 5, joined.node).is_err());
+    assert!(starts("n6", 6, NodeId(1 << 40)).is_err());
+}
+
+/// The store of n2 was set aside, and its container was made anew with another host name.
+#[test]
+fn a_folder_with_a_new_store_and_a_new_name_is_told_its_name_and_leaves_no_row() {
+    let (mut harness, _, nodes) = placed(ReplicationMode::Lazy);
+    let node = nodes[1].node;
+    harness.is_down(node);
+    let called = |name| Registration {
+        node: Some(node),
+        ..registration(name, 22, "b")
+    };
+    let why = harness.register_as(called("host")).unwrap_err().to_string();
+    assert!(why.contains("is called n2"), "{why}");
+    assert_eq!(harness.tables.nodes().count(), 3);
+    assert_eq!(harness.register_as(called("n2")).unwrap().node, node);
 }
 
 /// Another machine got the name of n4, which no table knew. The old one comes back and tries again and again, also while the new one is down.
