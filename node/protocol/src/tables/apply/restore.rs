@@ -3,6 +3,9 @@
 //! The lost cluster may have gone further than the backup knows, and its clients go on here. So revisions and ids go on far above, and
 //! each shard begins with a failover to an epoch that it cannot have reached. Shards and namespaces keep their ids, because records and
 //! the fingerprints of requests bear them.
+//!
+//! A backup may be restored more than once, and clients have log positions of each time. So the epoch goes by the second of the restore,
+//! as that of a recovery does (`recovery/epochs.rs`).
 
 use super::Changes;
 use crate::tables::answers::CommandResult;
@@ -212,6 +215,9 @@ impl Tables {
         changes.push(Changed::Namespace(namespace.clone()));
         for (shard, restored) in namespace.shard_ids().zip(rows) {
             let mut row = restored_row(&namespace, *restored, copies);
+            if let Some(begun) = row.begun.as_mut().filter(|_| self.is_strict()) {
+                begun.epoch = of_its_time(begun.epoch, self.clock_ms());
+            }
             row.revision = changes.revision;
             let faults = row.faults();
             assert!(faults.is_empty(), "shard {shard}: {faults:?} in {row:?}");
@@ -223,6 +229,12 @@ impl Tables {
         naming.names.insert(namespace.name.clone(), namespace.id);
         naming.namespaces.insert(namespace.id, namespace);
     }
+}
+
+/// The first epoch from `least` on whose lower part is that second.
+fn of_its_time(least: Epoch, now_ms: u64) -> Epoch {
+    let second = (UNKNOWN + now_ms / 1_000) % EPOCHS;
+    Epoch(least.0 + (second + EPOCHS - least.0 % EPOCHS) % EPOCHS)
 }
 
 fn foreign_shards() -> Refusal {

@@ -92,10 +92,11 @@ fn a_restored_shard_begins_with_a_failover_far_above_what_the_lost_cluster_reach
         assert_eq!(faults(tables), Vec::<String>::new());
         assert!(tables.revision() > saved.revision);
         let row = tables.shard(shard).unwrap();
-        assert_eq!(row.begun.map(|begun| begun.epoch), Some(Epoch(5 + BEYOND)));
+        let epoch = row.begun.unwrap().epoch;
+        assert!(epoch >= Epoch(5 + BEYOND), "{epoch}");
         assert!(tables.has_ended(row.primary.unwrap()), "nobody acts by it");
         let promote = RowOp::Promote {
-            epoch: Epoch(5 + BEYOND),
+            epoch,
             promoted: process,
             last: LogPosition::new(5, 9),
             sealed: BTreeSet::from([process.copy()]),
@@ -149,8 +150,9 @@ fn what_was_known_last_stays_so_in_a_restore_of_an_earlier_time() {
     let tables = &harness.tables;
     let ended = tables.session(client(1)).unwrap().state;
     assert_eq!(ended, SessionState::Closed);
-    let begun = tables.shard(shard).unwrap().begun;
-    assert_eq!(begun.map(|begun| begun.epoch), Some(Epoch(9 + BEYOND)));
+    let row = tables.shard(shard).unwrap();
+    assert_eq!(row.epoch, Epoch(9));
+    assert!(row.begun.unwrap().epoch >= Epoch(9 + BEYOND), "{row:?}");
     assert!(tables.revision() > saved.revision);
     assert!(harness.create("later", 1).unwrap().first_shard.0 > 500);
 }
@@ -233,4 +235,21 @@ fn a_namespace_that_the_lost_cluster_had_deleted_begins_above_its_epochs() {
     harness.change(shard, place).unwrap();
     let row = harness.tables.shard(shard).unwrap();
     assert!(row.epoch > Epoch(saved.revision.0), "{row:?}");
+}
+
+/// The cluster that was restored first is lost, too, or was restored as of the wrong time. Its clients have log positions.
+#[test]
+fn a_backup_that_is_restored_again_begins_above_the_epochs_of_the_first_restore() {
+    let (saved, shard) = backup(ReplicationMode::Lazy);
+    for epoch in [Epoch(5), Epoch(BEYOND - 5)] {
+        let [first, second] = [2_000, 600_000].map(|ms| {
+            let (mut harness, process) = empty();
+            clock(&mut harness, NOW + ms);
+            let last = begin(&mut harness, &saved, RestoredCopy { epoch, process });
+            run(&mut harness, last).unwrap();
+            harness.tables.shard(shard).unwrap().begun.unwrap().epoch
+        });
+        assert!(first.0 >= epoch.0 + BEYOND, "{first}");
+        assert!(second.0 > first.0 + 500, "{second} after {first}");
+    }
 }
