@@ -190,4 +190,23 @@ impl Tables {
     ) -> Result<impl Iterator<Item = &TableChange> + '_, Compacted> {
         self.changes.after(after)
     }
+
+    /// The same for a client, whose revision may be of a cluster that this one was restored from. Revisions rise by one but for a restore.
+    /// So one from before such a leap is refused, and one that these tables have not reached: they have to be as new as the leader's
+    /// were when the watch began.
+    pub fn changes_to_watch(
+        &self,
+        after: Revision,
+    ) -> Result<impl Iterator<Item = &TableChange> + '_, Compacted> {
+        let mut before = after;
+        let leaps = self.changes.after(after)?.any(|change| {
+            let last = std::mem::replace(&mut before, change.revision);
+            change.revision.0 - last.0 > 1
+        });
+        if leaps || after > self.revision {
+            let first = self.revision.next();
+            return Err(Compacted { first });
+        }
+        self.changes.after(after)
+    }
 }

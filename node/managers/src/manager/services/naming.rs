@@ -401,7 +401,7 @@ impl Watch {
         loop {
             revisions.borrow_and_update();
             let changes = view.look(|tables| {
-                let changes = tables.changes_after(self.known);
+                let changes = tables.changes_to_watch(self.known);
                 changes.map(|changes| changes.cloned().collect::<Vec<TableChange>>())
             });
             let changes = match changes {

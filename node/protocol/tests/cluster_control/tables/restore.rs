@@ -253,3 +253,23 @@ fn a_backup_that_is_restored_again_begins_above_the_epochs_of_the_first_restore(
         assert!(second.0 > first.0 + 500, "{second} after {first}");
     }
 }
+
+/// It may know names that were bound after the backup, and nothing will ever unbind them.
+#[test]
+fn who_watched_the_lost_cluster_is_told_to_read_anew() {
+    let (saved, _) = backup(ReplicationMode::Lazy);
+    let (mut harness, process) = empty();
+    let epoch = Epoch(1);
+    let last = begin(&mut harness, &saved, RestoredCopy { epoch, process });
+    run(&mut harness, last).unwrap();
+    let tables = &harness.tables;
+    // The last one is of managers that were recovered after the backup.
+    for seen in [1, saved.revision.0 + 7, NOW * 100] {
+        let refused = tables.changes_to_watch(Revision(seen)).err();
+        let first = refused.expect("the watch would miss something").first;
+        assert!(tables.changes_to_watch(Revision(first.0 - 1)).is_ok());
+    }
+    let read = tables.revision();
+    harness.bind("svc/new", None).unwrap();
+    assert_eq!(harness.tables.changes_to_watch(read).unwrap().count(), 1);
+}
