@@ -32,6 +32,8 @@ pub struct Assignment {
 pub struct InSyncSet {
     /// The primary's copy is one of them.
     pub members: BTreeSet<CopyId>,
+    /// They left it, have all that was committed, and may be promoted. There are none while it commits.
+    pub eligible: BTreeSet<CopyId>,
     /// With fewer members nothing commits.
     pub min: u32,
 }

@@ -637,6 +637,7 @@ fn a_copy_gives_back_what_it_knows_to_be_committed() {
     let in_sync = |primary: ProcessId| {
         Some(InSyncSet {
             members: [primary.copy()].into(),
+            eligible: Default::default(),
             min: 1,
         })
     };

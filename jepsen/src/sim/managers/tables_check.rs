@@ -208,6 +208,7 @@ fn row_of(entry: &ShardRow) -> Row {
         secondaries: entry.secondaries.iter().copied().collect(),
         in_sync: entry.min_in_sync.map(|min| InSyncSet {
             members: entry.in_sync.clone(),
+            eligible: entry.eligible.clone(),
             min,
         }),
         eligible: entry.eligible.clone(),

@@ -350,6 +350,7 @@ impl<const IN_SYNC: bool> Product<IN_SYNC> {
             open_cut_lists_me: false,
             in_sync: IN_SYNC.then(|| InSyncSet {
                 members: row.members.clone(),
+                eligible: BTreeSet::new(),
                 min: 1,
             }),
             witnesses: BTreeSet::new(),

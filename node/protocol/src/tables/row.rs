@@ -154,6 +154,7 @@ impl ShardRow {
             open_cut_lists_me: self.cut_lists(copy),
             in_sync: self.min_in_sync.map(|min| InSyncSet {
                 members: self.in_sync.clone(),
+                eligible: self.eligible.clone(),
                 min,
             }),
             witnesses: self.witnesses.clone(),

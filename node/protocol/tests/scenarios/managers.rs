@@ -42,6 +42,7 @@ impl World {
         let in_sync = match min {
             Some(min) => Some(InSyncSet {
                 members: self.copies_of(&members)?.into_iter().collect(),
+                eligible: self.copies_of(&eligible)?.into_iter().collect(),
                 min,
             }),
             None => None,

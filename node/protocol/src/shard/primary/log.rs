@@ -329,8 +329,10 @@ impl Log {
     }
 }
 
-/// Whether a failover may choose the copy, as far as the row here tells.
+/// Whether a failover may choose the copy, as far as the row here tells. That an in-sync set needs the copy does not make it a candidate.
 fn may_take_over(local: &LocalCopy, copy: CopyId) -> bool {
-    let is_spare = local.is_in_sync() && local.may_join_anew(copy);
-    local.row().secondaries.contains(&copy) && !is_spare
+    match local.in_sync_set() {
+        Some(set) => set.members.contains(&copy) || set.eligible.contains(&copy),
+        None => local.row().secondaries.contains(&copy),
+    }
 }
