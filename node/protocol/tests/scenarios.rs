@@ -78,6 +78,7 @@ stories! {
     a_subscriber_that_was_cut_off_is_no_conflict
     a_broken_primary_gives_back_and_begins_anew
     a_full_disk_takes_deletes
+    a_large_conflict_is_not_put_again
     a_conflict_stays_while_its_resolution_waits_for_consent
     nobody_is_asked_about_a_conflict_alone
     a_level_is_heard_of_by_one_copy_after_the_other

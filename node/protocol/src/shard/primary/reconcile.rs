@@ -41,6 +41,9 @@
 //! Conflicts are records, and objects under keys that no client can name, so they outlive the log and travel with full copies. A decision
 //! is a request (`ExecuteRequest.resolves`) whose record checks that the conflict is unchanged, writes what was decided, and deletes the
 //! conflict. It holds the conflict too: one of more than about 11 MiB leaves little room below 16 MiB.
+//!
+//! A conflict may outlive its dedup entry, and the write come back once more from a store that was given up. Then the conflict is put again,
+//! by a record that holds it as old and as new value. Where no record has room for both, the conflict stands as it is.
 
 use super::dedup_expiry::may_have_run;
 use super::deletions::Reached;
@@ -61,7 +64,7 @@ use crate::shard::message::{Reconciliation, ReconciliationKind};
 use crate::store::{Orphan, StoreError};
 use std::collections::BTreeMap;
 use understudy_proto::LogPosition;
-use understudy_proto::limits::GIVEN_BACK_BYTES_MAX;
+use understudy_proto::limits::{GIVEN_BACK_BYTES_MAX, RECORD_BYTES_MAX};
 
 /// The orphans that a primary reconciles: those of its copies, and its own.
 #[derive(Debug, Default)]
@@ -237,10 +240,9 @@ impl Reconciler {
                 ReconciliationKind::OutcomeOnly,
                 log_again(local, context, log, record, None, out)?,
             ),
-            Decision::Conflict(conflict, replaced) => (
-                ReconciliationKind::Conflict(conflict.reason),
-                log_conflict(local, context, log, *conflict, replaced, out)?,
-            ),
+            Decision::Conflict(conflict, replaced) => {
+                log_conflict(local, context, log, *conflict, replaced, out)?
+            }
             Decision::Discard(conflict, replaced) => {
                 let body = ConflictBody::discarded(*conflict, replaced);
                 let body = Body::Conflict(Box::new(body));
@@ -531,17 +533,28 @@ fn log_conflict(
     conflict: Conflict,
     replaced: Option<DedupEntry>,
     out: &mut Vec<Effect>,
-) -> Result<LogPosition, StoreError> {
-    let key = conflict.key();
+) -> Result<(ReconciliationKind, LogPosition), StoreError> {
+    let (key, kind) = (
+        conflict.key(),
+        ReconciliationKind::Conflict(conflict.reason),
+    );
     let before = local.newest(context, &key)?;
     let body = ConflictBody::new(conflict, replaced, before.as_ref());
     let change = body.change.as_ref().expect("a conflict is put");
     let after = change
         .apply(before.clone(), log.next_pair(local), body.id)
         .expect("the change was made for the object as it is");
+    let record = local.form(context, log.epoch(), Body::Conflict(Box::new(body)));
+    if let Some(known) = &before
+        && record.encode().bytes.len() > RECORD_BYTES_MAX
+    {
+        return Ok((ReconciliationKind::Stands, known.last.pair));
+    }
+    let pair = record.pair;
     let mut written = Written::default();
     written.push(key, before, after);
-    Ok(log.append_own(local, context, Body::Conflict(Box::new(body)), written, out))
+    log.append(local, context, record, written, out);
+    Ok((kind, pair))
 }
 
 /// Whether the conflict that a resolution found is there: whatever stands under its key is about the same record that was cut
