@@ -77,6 +77,7 @@ stories! {
     a_copy_outside_the_set_is_fed_though_its_primary_is_damaged
     a_subscriber_that_was_cut_off_is_no_conflict
     a_broken_primary_gives_back_and_begins_anew
+    a_full_copy_begins_at_a_commit_point_that_cannot_be_read
     a_full_disk_takes_deletes
     a_large_conflict_is_not_put_again
     a_conflict_stays_while_its_resolution_waits_for_consent

@@ -30,12 +30,16 @@ impl LocalCopy {
         }
     }
 
-    /// The running checksum after the last record, and after the one before the first.
+    /// The running checksum after the last record, and after the one before the first. in_sync: also at the commit point, where a full
+    /// copy begins. That record may be unreadable, and no later one is committed before the copy is complete.
     pub fn checksum_at_ends(&self, pair: LogPosition) -> Option<u64> {
         match pair {
             _ if pair == self.live.position => Some(self.live.checksum),
             _ if pair == self.base() => Some(self.meta.live.base_checksum),
-            _ => None,
+            _ => {
+                let next = self.live.uncommitted.records().next()?;
+                (next.previous == pair).then_some(next.previous_checksum)
+            }
         }
     }
 
