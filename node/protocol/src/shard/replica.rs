@@ -143,7 +143,7 @@ impl Replica {
             Ok(()) => {}
             Err(StepDown::HandedOver(callers, epoch)) => {
                 for caller in callers {
-                    self.promise(context.now, caller, epoch, out);
+                    self.promise(context, caller, epoch, out);
                 }
             }
             Err(StepDown::Broken(error)) => self.breaks(context, error, out),
@@ -278,7 +278,7 @@ impl Replica {
             (_, _, Some(longest)) => self.local.may_be_sealed(epoch, context.now, longest),
         };
         if may {
-            self.promise(context.now, caller, epoch, out);
+            self.promise(context, caller, epoch, out);
         } else {
             let answer = SealedCopy::GraceNotOver;
             out.push(Effect::Sealed { caller, answer });
@@ -287,7 +287,13 @@ impl Replica {
     }
 
     /// Promises the epoch, stops acting in every older one, and answers once the promise is durable.
-    fn promise(&mut self, now: Instant, caller: Caller, epoch: Epoch, out: &mut Vec<Effect>) {
+    fn promise(
+        &mut self,
+        context: &Context<'_>,
+        caller: Caller,
+        epoch: Epoch,
+        out: &mut Vec<Effect>,
+    ) {
         if epoch > self.local.promised() {
             self.become_idle(out);
             self.local.promise(epoch, out);
@@ -298,16 +304,32 @@ impl Replica {
             "{}: a promise never falls",
             self.local.shard()
         );
+        let complete = self.local.may_be_promoted(context.now) && self.could_lead(context, out);
         let answer = SealedCopy::Promised {
             epoch,
             position: self.local.position(),
-            complete: self.local.may_be_promoted(now),
+            complete,
         };
         if self.local.is_at_rest() {
             out.push(Effect::Sealed { caller, answer });
         } else {
             self.seals.push((self.local.emitted(), caller, answer));
         }
+    }
+
+    /// Whether it can read what a primary begins with. One that cannot is damaged.
+    fn could_lead(&mut self, context: &Context<'_>, out: &mut Vec<Effect>) -> bool {
+        // With a role it has the row of that epoch: the seal is late, and nobody is chosen by it.
+        if !matches!(self.role, Role::Idle) {
+            return true;
+        }
+        let Err(error) = self.local.try_uncommitted(context) else {
+            return true;
+        };
+        if let Err(error) = self.local.endures(error) {
+            self.breaks(context, error, out);
+        }
+        false
     }
 
     /// Forgets the copy, as in [`LocalCopy::delete`].

@@ -4,6 +4,9 @@
 //! gives back what a failover cut off. But what damaged it is still there, and so it counts as damaged until a full copy took the
 //! place of its contents: nobody reads it, and it is promoted only where nobody else can be. The managers hear of it. They mark
 //! it joining when it has nothing that others lack and a sound primary is there, and then it begins anew.
+//!
+//! in_sync: a copy that is sealed first tries whether it could begin as primary. For a promotion takes those out of the set that are away, and
+//! where one member is enough they are no candidates afterwards. Only they could complete a copy that cannot read what it has to commit.
 
 use super::copy::{AssignedRole, LocalCopy, storage_failure};
 use crate::shard::effect::Context;
@@ -93,6 +96,14 @@ impl LocalCopy {
         };
         let better_than_none = !self.is_broken() && (alone() || waited());
         self.is_whole() && (!self.is_damaged() || better_than_none)
+    }
+
+    /// in_sync: reads all that a new primary reads before it begins, the records after the commit point and the objects that they need.
+    pub fn try_uncommitted(&mut self, context: &Context<'_>) -> Result<(), StoreError> {
+        self.live.load_uncommitted(self.shard, context.stored)?;
+        let replayed = self.live.replay_uncommitted(self.shard, context.stored);
+        self.forget_states();
+        replayed
     }
 
     /// Whether a primary goes on though it could not read something, and nothing changed. A sound copy, where there is one, took over when this
