@@ -9,7 +9,7 @@ use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_proto::{RequestId, ShardId};
 use understudy_protocol::consent::Consent;
 use understudy_protocol::control::message::{Claim, HandOver};
-use understudy_protocol::fence::{fence as fence_of, is_fenced};
+use understudy_protocol::fence::{fence as fence_of, is_fenced, tells_of_request};
 use understudy_protocol::record::Record;
 use understudy_protocol::request::Request;
 use understudy_protocol::shard::effect::{self, Caller, DurabilityLevel, Input, WriteAnswer};
@@ -182,7 +182,7 @@ impl Running {
         let orphans = platform.disk.store.orphans(shard, None, usize::MAX)?;
         found |= orphans.items.iter().any(|orphan| {
             let record = Record::decode(&orphan.record.bytes);
-            record.is_ok_and(|(record, _)| record.request_id() == Some(id))
+            record.is_ok_and(|(record, _)| tells_of_request(&record, id))
         });
         Ok((found, nothing))
     }

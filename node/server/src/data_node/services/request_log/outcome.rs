@@ -23,7 +23,7 @@ use understudy_proto::limits::{OUTCOME_NODES_MAX, OUTCOME_SHARDS_MAX};
 use understudy_proto::v1::get_outcome_response::{Found, found::Where};
 use understudy_proto::v1::op_result;
 use understudy_proto::{NodeId, RequestId, ShardId, v1};
-use understudy_protocol::fence::{fence, is_fenced};
+use understudy_protocol::fence::{fence, is_fenced, tells_of_request};
 use understudy_protocol::shard::ReadLevel;
 use understudy_protocol::shard::effect::DurabilityLevel;
 use understudy_protocol::tables::Namespace;
@@ -322,7 +322,7 @@ async fn look(
         }
     }
     let orphans = orphans_of(node, shard, usize::MAX, move |record| {
-        record.request_id() == Some(id)
+        tells_of_request(record, id)
     })
     .await?;
     for orphan in orphans {
