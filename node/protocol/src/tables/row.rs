@@ -291,7 +291,8 @@ impl ShardRow {
         if stores.is_empty() {
             return;
         }
-        let old_epoch = self.epoch;
+        // A recovery may find that a failover up to the row's own epoch left something behind.
+        let old_epoch = self.epoch.min(Epoch(new_epoch.0.saturating_sub(1)));
         let opened = OpenCut {
             old_epoch,
             new_epoch,

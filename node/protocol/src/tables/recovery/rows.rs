@@ -13,6 +13,9 @@
 //! A row that is older than the copies has also forgotten the cuts of the failovers since, and whether a person forced one. So in either
 //! mode any copy may have a tail that was acknowledged, also one that is sealed, and nobody knows where the logs part. A cut before the
 //! first record lists them all, until each has followed.
+//!
+//! No log need show such a failover: a copy may have undone its tail for a primary whose records are gone. Its orphans show it. So whatever
+//! the epochs say, a cut lists every store that has orphans, unless a person gave it up.
 
 use super::report::{CopyFound, RecoveryAction, RecoveryReport, ShardFound};
 use super::{HeldCopy, Inventories};
@@ -66,6 +69,7 @@ impl Tables {
             let epoch = row.epoch;
             shard.open_forgotten_cuts(row, &self.naming.lost);
             let action = shard.go_on(row);
+            shard.list_who_has_orphans(row, &self.naming.lost);
             report
                 .shards
                 .push(self.shown(*id, epoch, row, action, &shard));
@@ -157,6 +161,15 @@ impl<'a> FoundShard<'a> {
         let stores = row.copies().chain(held.map(|(copy, _)| *copy));
         let stores = stores.filter(|copy| !lost.contains(copy)).collect();
         row.open_cut(self.last, LogPosition::ZERO, stores);
+    }
+
+    /// One cut for the stores with orphans that no other lists. The row has the epoch by now from which it goes on.
+    fn list_who_has_orphans(&self, row: &mut ShardRow, lost: &BTreeSet<CopyId>) {
+        let held = self.copies.iter().filter(|(_, held)| held.orphans > 0);
+        let stores = held.map(|(copy, _)| *copy);
+        let stores = stores.filter(|copy| !lost.contains(copy) && !row.cut_lists(*copy));
+        let stores = stores.collect();
+        row.open_cut(row.epoch, LogPosition::ZERO, stores);
     }
 
     fn go_on(&self, row: &mut ShardRow) -> RecoveryAction {

@@ -240,6 +240,37 @@ fn a_failover_that_the_tables_forgot_leaves_a_cut() {
     assert_eq!(harness.tables.shard(shard).unwrap().open_cuts, []);
 }
 
+/// The first copy has undone its tail for a primary of which no record is left, so no log shows that failover. All three are sealed.
+#[test]
+fn a_store_with_orphans_is_listed_though_no_log_shows_a_failover() {
+    for mode in [ReplicationMode::Lazy, ReplicationMode::InSync] {
+        let (mut harness, shard, nodes) = placed(mode);
+        let mut found = [0, 1, 2].map(|n| holds(nodes[n], shard, (1, 7)));
+        found[0].copies[0].promise = Epoch(2);
+        found[0].copies[0].orphans = 2;
+        harness.tables = recovered(&harness, &found).tables;
+        let row = harness.tables.shard(shard).unwrap();
+        assert_eq!(row.faults(), [""; 0]);
+        let epoch = row.begun.unwrap().epoch;
+        let promote = RowOp::Promote {
+            epoch,
+            promoted: harness.register("n2", 2, "b").unwrap(),
+            last: LogPosition::new(1, 7),
+            sealed: nodes.iter().map(|node| node.copy()).collect(),
+        };
+        harness.change(shard, promote).unwrap();
+        let row = harness.tables.shard(shard).unwrap();
+        let first = row.assignment(nodes[0].copy());
+        assert!(first.open_cut_lists_me, "{row:?}");
+        assert_eq!(first.oldest_open_cut, Some(LogPosition::ZERO));
+
+        let (copy, followed) = (nodes[0].copy(), epoch);
+        let close = RowOp::CloseCuts { copy, followed };
+        harness.change(shard, close).unwrap();
+        assert_eq!(harness.tables.shard(shard).unwrap().open_cuts, []);
+    }
+}
+
 /// A person promoted the second copy, which lacked what the first had committed, and no tables remember it. Everybody answers.
 #[test]
 fn a_forced_promotion_that_the_tables_forgot_leaves_a_cut() {
