@@ -99,6 +99,7 @@ stories! {
     a_copy_puts_what_it_lost
     a_conflict_that_is_cut_off_comes_back_as_it_is
     a_conflict_that_comes_back_late_may_have_run
+    a_conflict_that_cannot_be_told_may_have_run_too
     a_copy_that_comes_back_is_not_taken_for_itself
     a_copy_that_may_yet_be_deleted_is_not_complete
     a_copy_that_is_deleted_begins_with_nothing

@@ -148,6 +148,12 @@ impl Conflict {
         &self.cut_off.body
     }
 
+    /// Whether it has only the values that the write left, because its record was gone (`shard/local/salvage.rs`). Then it bears no
+    /// checksum of the log before it, as every logged request does.
+    pub fn lacks_its_record(&self) -> bool {
+        self.cut_off.previous_checksum == 0
+    }
+
     /// Under which key it is kept.
     pub fn key(&self) -> Bytes {
         conflict_key(self.request().id, self.cut_off.pair)

@@ -309,8 +309,8 @@ impl OrphanCheck<'_> {
         }
         let may_have_run = may_have_run(self.local, self.context, body.id.client, self.parted)?;
         if let Some(conflict) = before {
-            // `cannot-be-told` promises nothing, and warns that the conflict may hold only a part of the write.
-            let reason = match may_have_run && conflict.reason != ConflictReason::CannotBeTold {
+            // One that lacks its record keeps the reason which warns of that. It only sets values, so nothing of it adds up.
+            let reason = match may_have_run && !conflict.lacks_its_record() {
                 true => ConflictReason::MayHaveRun,
                 false => conflict.reason,
             };
