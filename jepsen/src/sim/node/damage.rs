@@ -111,6 +111,17 @@ impl Damage {
         self.is_in(shard) || self.last_us.get(&shard).is_some_and(|at| *at > since_us)
     }
 
+    /// A copy says that it is damaged. That costs a full copy, and perhaps the shard its only candidate.
+    pub fn check_broken(&self, process: ProcessId, shard: ShardId, error: &StoreError) -> Checked {
+        match self.coming.contains_key(&shard) || self.is_in(shard) {
+            true => Ok(()),
+            false => Err(Violation {
+                invariant: "DAMAGE",
+                what: format!("shard {shard}: {process} takes a sound copy for damaged: {error}"),
+            }),
+        }
+    }
+
     /// A copy that is no primary answered a read.
     pub fn check_read(&self, process: ProcessId, shard: ShardId) -> Checked {
         match self.is_in(shard) {

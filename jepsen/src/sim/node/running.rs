@@ -505,6 +505,8 @@ impl Running {
                 platform.env.check(checked);
             }
             Effect::Broken(error) => {
+                let checked = self.damage.check_broken(self.id, shard, &error);
+                platform.env.check(checked);
                 self.note_damage(shard, platform);
                 platform
                     .env
