@@ -39,7 +39,7 @@ impl Tables {
             let is_it =
                 |it: &Changed| matches!(it, Changed::Namespace(it) if it.id == namespace.id);
             self.lacks(namespace.revision, is_it)
-        }) || sessions.any(|(client, open)| self.lacks_session(*client, *open))
+        }) || sessions.any(|(client, open)| !open && self.lacks_end(*client))
             || settings.is_some_and(|it| it.revision > self.settings.revision)
             || access.is_some_and(|it| it.revision > self.access.revision)
     }
@@ -54,10 +54,11 @@ impl Tables {
         })
     }
 
-    /// No session opens again, and none is forgotten before the floor has passed it.
-    fn lacks_session(&self, client: ClientId, open: bool) -> bool {
+    /// No session opens again, and none is forgotten before the floor has passed it. An open one shows nothing: the node that registered it
+    /// knows it before its tables do, and the folder may be between the two.
+    fn lacks_end(&self, client: ClientId) -> bool {
         match self.session(client) {
-            Some(row) => row.state == SessionState::Open && !open,
+            Some(row) => row.state == SessionState::Open,
             None => client.unix_ms() > self.registration_floor_ms(),
         }
     }

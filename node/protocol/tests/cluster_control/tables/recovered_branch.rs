@@ -1,7 +1,7 @@
 //! A recovery from the folder of a leader that was deposed: its log ends with entries that never counted, and the others went on.
 
 use super::TablesHarness;
-use super::recovery::{MANAGERS, NOW, placed, runs};
+use super::recovery::{MANAGERS, NOW, create, place, placed, runs};
 use understudy_proto::ids::*;
 use understudy_protocol::tables::recovery::*;
 use understudy_protocol::tables::*;
@@ -59,4 +59,21 @@ fn a_folder_that_is_only_ahead_of_the_nodes_counts() {
     let tables = recovered(harness.tables, &followed, shard, &nodes);
     assert!(!tables.shard(shard).unwrap().in_sync.contains(&copy));
     assert_eq!(tables.session(client).unwrap().state, SessionState::Closed);
+}
+
+/// The node's stream of the tables was behind when it registered a client. The folder is of a manager that lacks only that last entry.
+#[test]
+fn a_session_that_a_node_knows_ahead_of_its_tables_takes_nothing_from_the_folder() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+    harness.clock(NOW - 10_000).unwrap();
+    let mut found = runs(nodes[2], shard, (1, 4), &harness.tables);
+    let later = create(&mut harness, "later", ReplicationMode::Lazy);
+    place(&mut harness, later, &nodes[..2]);
+    let client = ClientId::from_parts(NOW - 9_000, 1);
+    let known = found.tables.as_mut().unwrap();
+    known.sessions.push((client, true));
+    let recovered = recover(harness.tables, &[found], MANAGERS, NOW).unwrap();
+    let tables = recovered.tables;
+    assert!(!tables.shard_is_deleted(later), "its copies would go");
+    assert!(tables.namespace_by_name("later").is_some());
 }
