@@ -9,6 +9,7 @@ use super::KnownTables;
 use crate::tables::sessions::SessionState;
 use crate::tables::state::Tables;
 use crate::tables::watch::Changed;
+use std::collections::BTreeSet;
 use understudy_proto::ids::{ClientId, Revision};
 
 impl Tables {
@@ -40,6 +41,7 @@ impl Tables {
                 |it: &Changed| matches!(it, Changed::Namespace(it) if it.id == namespace.id);
             self.lacks(namespace.revision, is_it)
         }) || sessions.any(|(client, open)| !open && self.lacks_end(*client))
+            || self.lacks_deletion(known)
             || settings.is_some_and(|it| it.revision > self.settings.revision)
             || access.is_some_and(|it| it.revision > self.access.revision)
     }
@@ -52,6 +54,13 @@ impl Tables {
             let mut changes = changes.take_while(|change| change.revision == revision);
             !changes.any(|change| is_it(&change.what))
         })
+    }
+
+    /// A deletion leaves no row. But on one branch the node has every namespace that has not changed since its revision.
+    fn lacks_deletion(&self, known: &KnownTables) -> bool {
+        let kept: BTreeSet<_> = known.namespaces.iter().map(|it| it.id).collect();
+        self.namespaces()
+            .any(|it| it.revision <= known.revision && !kept.contains(&it.id))
     }
 
     /// No session opens again, and none is forgotten before the floor has passed it. An open one shows nothing: the node that registered it

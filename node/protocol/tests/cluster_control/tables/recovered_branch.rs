@@ -77,3 +77,15 @@ fn a_session_that_a_node_knows_ahead_of_its_tables_takes_nothing_from_the_folder
     assert!(!tables.shard_is_deleted(later), "its copies would go");
     assert!(tables.namespace_by_name("later").is_some());
 }
+
+#[test]
+fn a_namespace_that_was_deleted_under_the_next_leader_does_not_come_back() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+    let old = create(&mut harness, "old", ReplicationMode::Lazy);
+    place(&mut harness, old, &nodes);
+    let folder = deposed(&mut harness, &nodes);
+    let name = "old".to_string();
+    harness.run(Command::DeleteNamespace { name }).unwrap();
+    let tables = recovered(folder, &harness.tables, shard, &nodes);
+    assert!(tables.shard_is_deleted(old));
+}
