@@ -19,6 +19,7 @@ mod namespaces;
 mod random;
 mod recovered_again;
 mod recovered_branch;
+mod recovered_nodes;
 mod recovered_sessions;
 mod recovered_sets;
 mod recovery;
