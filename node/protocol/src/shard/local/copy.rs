@@ -78,7 +78,8 @@ pub struct LocalCopy {
     /// As in [`crate::shard::effect::Report`].
     pub(super) followed: Epoch,
     /// The number of the last subscription. A process never draws one twice, whatever becomes of its copy in between: streams
-    /// of other epochs, of earlier starts and of a copy that was deleted since must not be taken for the newest one.
+    /// of other epochs, of earlier starts and of a copy that was deleted since must not be taken for the newest one. Only a restore
+    /// begins them anew, and the shard then goes on in a higher epoch.
     pub(super) streams: u64,
     pub(super) damage: Damage,
     pub(super) age: Age,
