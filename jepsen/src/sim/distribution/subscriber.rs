@@ -56,6 +56,8 @@ pub struct Subscriber {
     node: usize,
     primary: usize,
     asked: u64,
+    /// The questions up to this one were those of an earlier process, whose connections ended with it.
+    asked_before_start: u64,
     next_report_us: u64,
     /// The primary answered what it said last.
     heard: bool,
@@ -99,6 +101,7 @@ impl Subscriber {
             node: dice.index(nodes),
             primary: dice.index(nodes),
             asked: 0,
+            asked_before_start: 0,
             next_report_us: 0,
             heard: true,
             deaf_until_us: 0,
@@ -118,6 +121,7 @@ impl Subscriber {
         }
         self.run += 1;
         self.alive = true;
+        self.asked_before_start = self.asked;
         self.keeping = false;
         self.answers.clear();
         self.accepted = None;
@@ -272,7 +276,8 @@ impl Subscriber {
     }
 
     pub fn on_followed(&mut self, answer: FollowAnswer, env: &mut Env) {
-        let in_time = answer.number == self.asked && self.alive && !self.keeping;
+        let is_own = self.alive && answer.number > self.asked_before_start;
+        let in_time = is_own && answer.number == self.asked && !self.keeping;
         if !in_time || env.now_us() < self.deaf_until_us {
             return;
         }
