@@ -94,6 +94,8 @@ impl CommittedLog {
 #[derive(Debug, Default)]
 pub(super) struct Committed {
     logs: BTreeMap<ShardId, CommittedLog>,
+    /// What was committed when each copy last decided to undo records.
+    at_undo: BTreeMap<(ShardId, CopyId), LogPosition>,
 }
 
 fn broken(shard: ShardId, what: impl std::fmt::Display) -> Violation {
@@ -252,8 +254,29 @@ impl Committed {
         Err(broken(shard, format!("{at} is shown and not committed")))
     }
 
-    pub(super) fn not_undone(&self, copy: CopyId, shard: ShardId, pair: LogPosition) -> Checked {
-        if self.logs.get(&shard).is_some_and(|log| log.holds(pair)) {
+    /// The copy emitted a batch that undoes records.
+    pub(super) fn undo_is_formed(&mut self, copy: CopyId, shard: ShardId) {
+        if let Some(log) = self.logs.get(&shard) {
+            self.at_undo.insert((shard, copy), log.end());
+        }
+    }
+
+    /// The undo is durable. While it was on its way to the disk, others may have committed the record without this copy.
+    pub(super) fn not_undone(
+        &self,
+        copy: CopyId,
+        shard: ShardId,
+        pair: LogPosition,
+        row: Option<&Row>,
+    ) -> Checked {
+        let is_candidate = row.is_none_or(|row| {
+            let mut members = row.in_sync.iter().flat_map(|set| &set.members);
+            members.any(|member| *member == copy) || row.eligible.contains(&copy)
+        });
+        let then = self.at_undo.get(&(shard, copy));
+        let was_committed = then.is_some_and(|then| pair.version <= then.version);
+        let is_committed = self.logs.get(&shard).is_some_and(|log| log.holds(pair));
+        if is_committed && (was_committed || is_candidate) {
             let what = format!("{copy} undoes {pair}, which is committed");
             return Err(broken(shard, what));
         }

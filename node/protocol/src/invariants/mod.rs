@@ -120,6 +120,9 @@ impl Invariants {
     /// A replica emitted a batch. Its records exist from now on, whether or not the batch ever becomes durable.
     pub fn on_formed(&mut self, copy: CopyId, batch: &Batch) -> Checked {
         for change in &batch.changes {
+            if let StoreChange::MoveToOrphans { .. } | StoreChange::RemoveRecord { .. } = change {
+                self.committed.undo_is_formed(copy, batch.shard);
+            }
             if let StoreChange::AppendRecord { record, .. } = change {
                 i3_versions::pair_is_used_once(&mut self.branches, batch.shard, copy, record)?;
                 self.never
@@ -164,7 +167,8 @@ impl Invariants {
             )?;
         }
         for pair in &touched.undone {
-            self.committed.not_undone(copy, shard, *pair)?;
+            let row = self.rows.get(&shard);
+            self.committed.not_undone(copy, shard, *pair, row)?;
         }
         self.deltas += usize::from(touched.by_delta);
         if touched.removed {
