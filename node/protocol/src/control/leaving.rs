@@ -12,7 +12,7 @@
 //! A node that is told to stop tells the other nodes in each message that it *stops*, and later that everything is *written*.
 //!
 //! 1. It hands its primaries over, to nodes that go on. Each waits until the target has everything, and for a quarter of its time also for
-//!    the other secondaries.
+//!    the other secondaries; for all of it once the node is at step 2.
 //! 2. If none goes on, or nobody takes them for 2.5 s, it writes no more: no lease of its own counts from then on. It goes on sending its
 //!    log, until every secondary has everything on its disk, also one that is only about to subscribe. Who gets no further for ten
 //!    intervals is not waited for. Then it says *written*.

@@ -173,10 +173,7 @@ impl Primary {
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StepDown> {
-        match self
-            .hand_over
-            .advance(local, &self.tracker, context.now, out)
-        {
+        match self.hand_over.advance(local, &self.tracker, context, out) {
             HandedOver::NotYet => {}
             HandedOver::Done(callers, epoch) => {
                 self.answer(local, context, out);

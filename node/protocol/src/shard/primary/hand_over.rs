@@ -1,10 +1,11 @@
 //! A clean change of primary: new requests are held until another copy has everything.
 //!
-//! The other secondaries get it, too, unless that takes long: this node may be about to stop, and all others with it.
+//! The other secondaries get it, too, unless that takes long: this node may be about to stop, and all others with it. A node that writes
+//! no more waits for them without that limit: nobody may be left to take over, and once it has promised it sends nothing.
 
 use super::tracker::Tracker;
 use super::write::refuse;
-use crate::shard::effect::{Caller, Effect, HandOver, SealedCopy, Write};
+use crate::shard::effect::{Caller, Context, Effect, HandOver, SealedCopy, Write};
 use crate::shard::local::LocalCopy;
 use crate::time::Instant;
 use understudy_proto::Epoch;
@@ -97,16 +98,18 @@ impl HandingOver {
         &mut self,
         local: &LocalCopy,
         tracker: &Tracker,
-        now: Instant,
+        context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> HandedOver {
+        let now = context.now;
         let Some(under_way) = &mut self.under_way else {
             return HandedOver::NotYet;
         };
         let position = local.position();
         // What is admitted is answered here, as far as it can be.
         let settled = local.too_few_in_sync() || local.committed().is_none_or(|at| at >= position);
-        let waits = now < under_way.for_others && tracker.lacks_something(local, now);
+        let has_time = now < under_way.for_others || context.lease.retired();
+        let waits = has_time && tracker.lacks_something(local, now);
         if settled && !waits && tracker.durable(under_way.plan.to) >= position {
             return HandedOver::Done(std::mem::take(&mut under_way.callers), under_way.epoch);
         }
