@@ -33,6 +33,7 @@ struct Addresses {
     /// Of the tables, when they were told.
     revision: u64,
     managers: Vec<String>,
+    manager_answered: bool,
     /// Where the managers can be asked for when all of them were replaced.
     nodes: Vec<String>,
 }
@@ -95,25 +96,35 @@ impl Shared {
         }
     }
 
-    /// Somebody answered there.
+    /// Somebody answered there. That a manager is reached says nothing of the nodes.
     pub fn answered(&self, address: &str) {
         // Almost always it is known.
-        if !self.tunnel.is_needless() && self.told().iter().any(|told| told == address) {
+        if self.tunnel.is_needless() {
+            return;
+        }
+        let mut learned = self.learned();
+        if learned.managers.iter().any(|told| told == address) {
+            learned.manager_answered = true;
+        } else if learned.nodes.iter().any(|told| told == address) {
             self.tunnel.answered_directly();
         }
     }
 
-    /// Nobody did. True: a server told that address, and none of those that were told has ever answered from here.
+    /// Nobody did. True: a server told that address, and no other of its kind has ever answered from here.
     pub fn was_silent(&self, address: &str) -> bool {
         if self.tunnel.is_needless() {
             return false;
         }
-        let told = self.told();
-        let is_told = told.iter().any(|told| told == address);
-        if is_told {
-            self.tunnel.was_silent(&self.seeds, &told, Instant::now());
+        let is_among = |told: &[String]| told.iter().any(|told| told == address);
+        let is_out_of_reach = {
+            let learned = self.learned();
+            is_among(&learned.nodes) || (is_among(&learned.managers) && !learned.manager_answered)
+        };
+        if is_out_of_reach {
+            let (told, now) = (self.told(), Instant::now());
+            self.tunnel.was_silent(&self.seeds, &told, now);
         }
-        is_told
+        is_out_of_reach
     }
 
     /// The same of one of these nodes: a route names more than are remembered.
@@ -179,4 +190,31 @@ fn each_once(addresses: impl Iterator<Item = String>) -> Vec<String> {
         }
     }
     once
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PORT: &str = "localhost:9000";
+    const MANAGERS: [&str; 2] = ["10.0.0.1:7420", "10.0.0.2:7420"];
+    const NODES: [&str; 2] = ["10.0.0.1:7430", "10.0.0.2:7430"];
+
+    /// Through whom a client that came by `PORT` reaches the nodes, after one server answered and another did not.
+    fn way(answered: &str, silent: &str) -> Option<String> {
+        let shared = Shared::new(Settings::default(), vec![PORT.to_string()]);
+        shared.learned().managers = MANAGERS.map(str::to_string).into();
+        shared.learned().nodes = NODES.map(str::to_string).into();
+        shared.answered(answered);
+        shared.was_silent(silent);
+        shared.tunnel.through(Instant::now())
+    }
+
+    #[test]
+    fn an_answer_tells_only_that_servers_of_its_kind_are_reached() {
+        assert_eq!(way(PORT, MANAGERS[0]).as_deref(), Some(PORT));
+        assert_eq!(way(MANAGERS[0], NODES[0]).as_deref(), Some(PORT));
+        assert_eq!(way(MANAGERS[0], MANAGERS[1]), None);
+        assert_eq!(way(NODES[0], NODES[1]), None);
+    }
 }

@@ -1,7 +1,7 @@
 //! Servers whose own addresses lead nowhere from here: whoever came through a port that leads to one node of the cluster, as
 //! `kubectl port-forward` and `ssh -L` make it, reaches all others through that one.
 //!
-//! Only a client that never had an answer from an address that a server told takes that way, and after a while it tries the direct one
+//! Only a client that never had an answer from a node's own address takes that way, and after a while it tries the direct one
 //! again.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -14,7 +14,7 @@ const TRY_DIRECTLY: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(crate) struct Tunnel {
-    /// An address that a server told has answered.
+    /// A node has answered at its own address.
     direct: AtomicBool,
     through: Mutex<Option<(String, Instant)>>,
 }
