@@ -8,7 +8,7 @@ pub use availability::{Disturbances, ExpectedFailover};
 use crate::sim::node::Host;
 use crate::sim::simulation::Simulation;
 use understudy_proto::{CopyId, ShardId};
-use understudy_protocol::invariants::{Holder, Standing, Violation, unconverged};
+use understudy_protocol::invariants::{Holder, ShardReports, Violation, unconverged};
 use understudy_protocol::object::Value;
 use understudy_protocol::record::conflict::is_reserved;
 use understudy_protocol::shard::effect::Report;
@@ -158,10 +158,10 @@ impl Simulation {
         })
     }
 
-    fn standing(&self, shard: ShardId) -> Option<Standing> {
+    fn standing(&self, shard: ShardId) -> Option<ShardReports> {
         let row = self.managers.tables().shard(shard)?;
         let with = |copy: CopyId| (copy, self.report(copy, shard));
-        Some(Standing {
+        Some(ShardReports {
             shard,
             epoch: row.epoch,
             wanted: self.copies.min(self.hosts.len()),

@@ -13,7 +13,7 @@ use understudy_client::subscriber::machine::{Action, Machine, Mark, Saved, State
 use understudy_proto::failure::Failure;
 use understudy_proto::scope::Scope;
 use understudy_proto::{LogPosition, NodeId, RequestId, ShardId, SubscriberId};
-use understudy_protocol::consent::Subscriber as Known;
+use understudy_protocol::consent::Subscriber as Registration;
 use understudy_protocol::object::Value;
 use understudy_protocol::shard::subscriber_call::{
     ConsentAnswer, SubscriberReply, SubscriberRequest,
@@ -206,12 +206,12 @@ impl Subscriber {
         if !std::mem::take(&mut self.heard) {
             self.primary = self.dice.index(self.nodes);
         }
-        let known = Known {
+        let registration = Registration {
             name: format!("u{}", self.number + 1),
             scope: self.scope.clone(),
             keep: KEEP,
         };
-        self.say(SubscriberRequest::Subscribe(self.id, known), env);
+        self.say(SubscriberRequest::Subscribe(self.id, registration), env);
         for ((update, opened), refusal) in &self.answers {
             self.answer(*update, *opened, refusal.clone(), env);
         }

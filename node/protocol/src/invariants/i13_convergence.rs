@@ -16,7 +16,7 @@ use understudy_proto::{CopyId, Epoch, ShardId};
 
 /// How a shard stands: its row, and what the copies that it names say of themselves.
 #[derive(Clone, Debug)]
-pub struct Standing {
+pub struct ShardReports {
     pub shard: ShardId,
     pub epoch: Epoch,
     /// Copies that it should have, the primary included.
@@ -34,7 +34,7 @@ pub struct Standing {
 }
 
 /// What is missing, one sentence; `None`: the shard converged.
-pub fn unconverged(standing: &Standing) -> Option<String> {
+pub fn unconverged(standing: &ShardReports) -> Option<String> {
     let shard = standing.shard;
     let say = |what: String| Some(format!("shard {shard}: {what}"));
     if standing.begun {

@@ -26,7 +26,7 @@ mod shadow;
 pub use branches::Branches;
 pub use i2_leases::Holder;
 pub use i6_committed::Commit;
-pub use i13_convergence::{Standing, unconverged};
+pub use i13_convergence::{ShardReports, unconverged};
 pub use shadow::CopyShadow;
 
 use crate::assignment::InSyncSet;

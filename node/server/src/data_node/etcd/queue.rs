@@ -17,7 +17,7 @@ use understudy_etcd::messages::etcdserverpb as pb;
 use understudy_etcd::messages::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use understudy_etcd::messages::etcdserverpb::range_request::{SortOrder, SortTarget};
 use understudy_etcd::messages::etcdserverpb::request_op::Request as Op;
-use understudy_etcd::messages::etcdserverpb::response_op::Response as Told;
+use understudy_etcd::messages::etcdserverpb::response_op::Response as OpResponse;
 use understudy_etcd::messages::etcdserverpb::watch_create_request::FilterType;
 use understudy_etcd::refusal;
 
@@ -179,7 +179,7 @@ impl EtcdServer {
         let answer = self.transaction(asker, asked).await?;
         place.created = revision(&answer.header);
         let first = answer.responses.into_iter().next();
-        let Some(Told::ResponseRange(found)) = first.and_then(|first| first.response) else {
+        let Some(OpResponse::ResponseRange(found)) = first.and_then(|first| first.response) else {
             return Ok((place, true));
         };
         let found = found.kvs.first().ok_or_else(expired)?;

@@ -8,7 +8,7 @@ use tonic::Status;
 use understudy_etcd::messages::answer::Kind as Answered;
 use understudy_etcd::messages::command::Kind;
 use understudy_etcd::messages::etcdserverpb::request_op::Request as Op;
-use understudy_etcd::messages::etcdserverpb::response_op::Response as Told;
+use understudy_etcd::messages::etcdserverpb::response_op::Response as OpResponse;
 use understudy_etcd::messages::etcdserverpb::{
     RangeRequest, RangeResponse, TxnRequest, TxnResponse,
 };
@@ -112,8 +112,8 @@ fn range_at<'a>(
         return None;
     }
     match answer.responses.get_mut(*place)?.response.as_mut()? {
-        Told::ResponseRange(range) => Some(range),
-        Told::ResponseTxn(inner) => range_at(inner, rest),
+        OpResponse::ResponseRange(range) => Some(range),
+        OpResponse::ResponseTxn(inner) => range_at(inner, rest),
         _ => None,
     }
 }
