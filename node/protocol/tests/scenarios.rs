@@ -154,6 +154,7 @@ stories! {
     the_log_is_trimmed_by_need_and_size
     the_log_is_trimmed_where_primaries_change_often
     an_orphan_that_found_nothing_where_something_was_deleted_since
+    a_delete_that_found_nothing_is_not_undone_by_an_orphan
     a_write_that_comes_back_from_two_stores
     a_damaged_tail_is_given_back
     a_tail_with_a_record_that_cannot_be_read

@@ -50,6 +50,11 @@ pub struct RequestBody {
 }
 
 impl RequestBody {
+    /// Where it ran, if `pair` is the log position of its record.
+    pub fn ran_at(&self, pair: LogPosition) -> LogPosition {
+        self.earlier.first().copied().unwrap_or(pair)
+    }
+
     /// About as many bytes as its record takes.
     pub fn size(&self) -> usize {
         const HEADS: usize = 256;

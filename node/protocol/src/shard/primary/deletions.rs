@@ -1,10 +1,15 @@
 //! What this log deleted since a failover. An object that is absent has no last writer: whether it is as an orphan found it, only
 //! its last deletion tells.
 //!
+//! A client may also delete an object that is absent only because its write was cut off. That changes nothing here, and yet the write must
+//! not come back over it. So such a deletion *in vain* is noted, too, with the log position where it ran.
+//!
 //! While a cut is open a primary notes what it deletes. Of the log before, it reads as much as an orphan needs.
 
-use crate::record::Record;
+use crate::outcome::Outcome;
 use crate::record::change::{Change, ObjectChange};
+use crate::record::{Body, Record, RequestBody};
+use crate::request::Op;
 use crate::shard::effect::Context;
 use crate::shard::local::LocalCopy;
 use crate::store::StoreError;
@@ -25,7 +30,7 @@ pub struct Deletions {
 #[derive(Debug)]
 struct Noted {
     after: LogPosition,
-    /// By the hash of the key.
+    /// By the hash of the key. Deletions in vain have another hash.
     last: BTreeMap<u64, LogPosition>,
     /// Nothing is known of what was deleted before this.
     least: LogPosition,
@@ -78,6 +83,13 @@ impl Deletions {
         last.filter(|last| *last > pair)
     }
 
+    /// Whether a request that ran after that log position, on whichever branch, was to delete the object and found none.
+    pub fn is_deleted_in_vain_after(&self, ran: LogPosition, key: &[u8]) -> bool {
+        let noted = self.noted.as_ref();
+        let last = noted.and_then(|noted| noted.last.get(&hash_in_vain(key)));
+        last.is_some_and(|last| *last > ran)
+    }
+
     /// Whether everything is known that was deleted after a record.
     pub fn reaches(&self, pair: LogPosition) -> bool {
         self.noted.as_ref().is_some_and(|noted| noted.after <= pair)
@@ -117,6 +129,12 @@ impl Noted {
         for change in record.changes().iter().filter(|change| deletes(change)) {
             let last = self.last.entry(hash(&change.key)).or_default();
             *last = record.pair.max(*last);
+        }
+        if let Body::Request(body) = &record.body {
+            for key in deleted_in_vain(body) {
+                let last = self.last.entry(hash_in_vain(key)).or_default();
+                *last = body.ran_at(record.pair).max(*last);
+            }
         }
     }
 
@@ -168,6 +186,20 @@ fn deletes(change: &ObjectChange) -> bool {
     components.any(|component| matches!(component.change, Change::Set { new: None, .. }))
 }
 
+/// The objects that the request was to delete, and that were absent.
+fn deleted_in_vain(body: &RequestBody) -> impl Iterator<Item = &[u8]> {
+    let applied = matches!(body.outcome, Outcome::Applied(_));
+    body.ops.iter().filter_map(move |op| {
+        let Op::Delete { key } = op else { return None };
+        let at = body.changes.binary_search_by(|it| it.key.cmp(key)).ok()?;
+        (applied && !body.changes[at].is_write()).then_some(&key[..])
+    })
+}
+
 fn hash(key: &[u8]) -> u64 {
     xxhash_rust::xxh3::xxh3_64(key)
+}
+
+fn hash_in_vain(key: &[u8]) -> u64 {
+    !hash(key)
 }

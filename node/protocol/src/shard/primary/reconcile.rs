@@ -32,8 +32,9 @@
 //! # The last question
 //!
 //! The last writer is the same if its log position is, or if the record there is the old one recorded again. An object that is absent has
-//! none: it is as the orphan found it if nobody deleted it here since the cut (`primary/deletions.rs`). The primary remembers the last
-//! deletions of 65,536 objects; what came before these cannot be told. The namespace's policy can change the result.
+//! none: it is as the orphan found it if nobody deleted it here since the cut (`primary/deletions.rs`). An orphan that creates it is also
+//! stopped by a later `delete` that found nothing. The primary remembers the last deletions of 65,536 objects; what came before these cannot
+//! be told. The namespace's policy can change the result.
 //!
 //! A write that two failovers cut off comes back from where it ran and from where it was recorded again. It is one conflict, which names
 //! the log position where it ran.
@@ -341,6 +342,7 @@ impl OrphanCheck<'_> {
         pair: LogPosition,
     ) -> Result<Result<Vec<ObjectChange>, ConflictReason>, StoreError> {
         let mut changes = Vec::with_capacity(body.changes.len());
+        let (deletions, ran) = (self.log.deletions(), body.ran_at(pair));
         for change in &body.changes {
             let now = self.local.newest(self.context, &change.key)?;
             let here = now.as_ref().map(|object| object.last);
@@ -348,6 +350,11 @@ impl OrphanCheck<'_> {
                 true => is_same_conflict(change.before, here),
                 // What waited for consent is decided, whether or not its opening was cut off, too.
                 false if is_open_key(&change.key) => Ok(()),
+                false
+                    if creates(change) && deletions.is_deleted_in_vain_after(ran, &change.key) =>
+                {
+                    Err(ConflictReason::ObjectChanged)
+                }
                 false if change.before.is_none() && here.is_none() => {
                     self.is_same_absence(&change.key, pair)?
                 }
@@ -492,6 +499,10 @@ fn found_nothing(record: &Record) -> bool {
     };
     let applied = matches!(body.outcome, Outcome::Applied(_));
     applied && body.changes.iter().any(|it| it.before.is_none())
+}
+
+fn creates(change: &ObjectChange) -> bool {
+    change.before.is_none() && change.is_write()
 }
 
 /// Logs the request at a new position; without changes its failed outcome alone.
