@@ -48,12 +48,17 @@ pub fn is_fenced(entry: &DedupEntry) -> bool {
 /// Whether the record tells what became of that request: it ran, was recorded again, or became a conflict. A fence bears the id, too,
 /// and its outcome is not the request's, which may have run on another branch or may still run.
 pub fn tells_of_request(record: &Record, id: RequestId) -> bool {
+    record.request_id() == Some(id) && !is_about_fence(record)
+}
+
+/// Whether the record is a fence, or the conflict that became of one.
+pub fn is_about_fence(record: &Record) -> bool {
     let body = match &record.body {
         Body::Request(body) => &**body,
         Body::Conflict(body) => body.conflict.request(),
         Body::EpochStart | Body::Expiry(_) => return false,
     };
-    body.id == id && !is_of_fence(body.fingerprint, &body.outcome)
+    is_of_fence(body.fingerprint, &body.outcome)
 }
 
 fn is_of_fence(fingerprint: u64, outcome: &Outcome) -> bool {

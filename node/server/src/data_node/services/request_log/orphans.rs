@@ -1,10 +1,13 @@
 //! `RequestLog.ListOrphans`: the records that a failover cut off and whose outcome is not durable elsewhere yet.
+//!
+//! Fences are left out: one would look like the request whose id it bears, with a condition that failed.
 
 use crate::data_node::node::{Node, OTHERS_LIMIT, forwarded, store_failure};
 use understudy_ports::wire;
 use understudy_ports::wire::log_record::log_record;
 use understudy_proto::failure::Failure;
 use understudy_proto::{ShardId, v1};
+use understudy_protocol::fence::is_about_fence;
 use understudy_protocol::record::Record;
 use understudy_protocol::shard::{ReadLevel, branch};
 use understudy_protocol::store::{Orphan, StoreError};
@@ -75,7 +78,7 @@ async fn at_this_node(
         // A copy that has no contents at the moment cannot tell where the branches part.
         let log = node.host.view(shard, ReadLevel::Any).await;
         let log = log.ok().map(|view| view.log);
-        for orphan in orphans_of(node, shard, room, |_| true).await? {
+        for orphan in orphans_of(node, shard, room, |record| !is_about_fence(record)).await? {
             response.orphans.push(v1::list_orphans_response::Orphan {
                 node: node.me.node.0,
                 record: Some(log_record(&orphan.record).map_err(|error| store_failure(&error))?),

@@ -1,0 +1,71 @@
+//! The list of orphans has the writes that a failover cut off, and no fence: that bears the id of a request which never came.
+
+use super::conflicts::name_of;
+use crate::{real, serving};
+use std::time::{Duration, Instant};
+use tokio::time::sleep;
+use understudy_ports::wire;
+use understudy_proto::v1::request_log_client::RequestLogClient;
+use understudy_proto::v1::{GetOutcomeRequest, NamespacePolicy};
+use understudy_tools::local_cluster::MemberRole;
+
+const NODES: u16 = 3;
+const PATIENCE: Duration = Duration::from_secs(60);
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_fence_that_was_cut_off_is_not_listed_as_a_write() {
+    let (mut cluster, _folder) = real::cluster(1, NODES, &[]).await;
+    let client = serving::client(&cluster, PATIENCE).await;
+    let policy = NamespacePolicy {
+        shards: 1,
+        copies: u32::from(NODES),
+        ..NamespacePolicy::default()
+    };
+    serving::create(&client, NODES, "orders", policy).await;
+    let orders = client.namespace("orders");
+    let before = orders.put("x", "before").copies(2).await.unwrap();
+    let primary = name_of(&cluster, &client, before.primary.0).await;
+    let members = cluster.members().iter();
+    let others = members.filter(|it| it.role == MemberRole::Node && it.name != primary);
+    let others: Vec<String> = others.map(|it| it.name.clone()).collect();
+    for other in &others {
+        cluster.kill(other).await.unwrap();
+    }
+
+    // The primary is alone with a fence and a write.
+    let endpoint = cluster.member(&primary).unwrap().endpoint();
+    let mut log = RequestLogClient::connect(endpoint).await.unwrap();
+    let never_sent = client.new_session().next_request_id();
+    let fence = GetOutcomeRequest {
+        namespace: "orders".to_string(),
+        request_id: Some(wire::request_id(never_sent)),
+        local_only: true,
+        fence: true,
+        ..GetOutcomeRequest::default()
+    };
+    let fenced = log.get_outcome(fence).await.unwrap().into_inner();
+    assert!(fenced.reasons[0].contains("not every copy"), "{fenced:?}");
+    let written = orders.put("x", "cut off").await.unwrap();
+    cluster.kill(&primary).await.unwrap();
+    for other in &others {
+        cluster.restart(other).unwrap();
+        cluster.wait_member_ready(other, PATIENCE).await.unwrap();
+    }
+    let here = orders.put("y", "here").await.unwrap();
+
+    // They stay orphans while the third copy is away.
+    let next = name_of(&cluster, &client, here.primary.0).await;
+    let third = others.iter().find(|other| **other != next).unwrap();
+    cluster.kill(third).await.unwrap();
+    cluster.restart(&primary).unwrap();
+    cluster.wait_member_ready(&primary, PATIENCE).await.unwrap();
+    let began = Instant::now();
+    while orders.get("x").await.unwrap().unwrap().pair == before.pair {
+        assert!(began.elapsed() < PATIENCE, "the write did not come back");
+        sleep(Duration::from_millis(100)).await;
+    }
+    let orphans = orders.orphans().await.unwrap().orphans.into_iter();
+    let listed: Vec<_> = orphans.map(|it| it.record.unwrap().request_id).collect();
+    assert_eq!(listed, [Some(wire::request_id(written.request_id))]);
+}
