@@ -219,9 +219,15 @@ impl Conflict {
         self.cut_off.outcome.clone()?.try_into().ok()
     }
 
-    /// What was cut off, to be done again on the objects as they are. `None`: it changed nothing.
+    /// The conflict that the request decided, if what was cut off is itself a decision.
+    pub fn decided(&self) -> Option<ConflictId> {
+        ConflictId::from_wire(self.id.shard, self.cut_off.resolves.as_ref()?)
+    }
+
+    /// What was cut off, to be done again on the objects as they are. `None`: it changed nothing, or it is a decision. The conflict that
+    /// it [decided](Conflict::decided) is open again then, or was settled otherwise, and whoever took both would apply one write twice.
     pub fn cut_off_ops(&self) -> Option<Vec<v1::Op>> {
-        let ran = matches!(self.outcome(), Some(Outcome::Applied(_)));
+        let ran = matches!(self.outcome(), Some(Outcome::Applied(_))) && self.decided().is_none();
         let writes = |op: &&v1::Op| !matches!(op.kind, Some(Kind::Get(_)));
         ran.then(|| self.cut_off.ops.iter().filter(writes).cloned().collect())
     }

@@ -260,15 +260,28 @@ async fn decide(context: &Context, resolve: Resolve) -> CommandResult {
         return Err(CommandError::new(Exit::ConditionNotMet, what, "", todo));
     }
     if resolve.choice.take {
-        ops = conflict.cut_off_ops().ok_or_else(|| {
-            let what = "what was cut off changed nothing, there is nothing to take";
-            CommandError::usage(what, "decide with --keep")
-        })?;
+        let taken = conflict.cut_off_ops();
+        ops = taken.ok_or_else(|| nothing_to_take(&conflict))?;
     }
     let namespace = context.namespace();
     let write = namespace.decide(&conflict).wire(ops, conditions);
     let what = format!("resolving {id}");
     send_all(context, write, &resolve.write, &what).await
+}
+
+fn nothing_to_take(conflict: &Conflict) -> CommandError {
+    match conflict.decided() {
+        Some(first) => CommandError::usage(
+            format!(
+                "what was cut off is a decision of {first}; taking it could apply that write twice"
+            ),
+            "decide that conflict again if it is open, and this one with --keep or --write-lines",
+        ),
+        None => CommandError::usage(
+            "what was cut off changed nothing, there is nothing to take",
+            "decide with --keep",
+        ),
+    }
 }
 
 /// What the decision came to before, if it was taken under this id.

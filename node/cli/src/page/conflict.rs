@@ -153,6 +153,9 @@ fn body(
         .markup(">Take what was cut off</button><p>")
         .markup(match takes {
             true => "Its puts replace what is here, its additions are added.",
+            false if conflict.decided().is_some() => {
+                "It decided another conflict. If that one is open again, decide there."
+            }
             false => "It changed nothing, so there is nothing to take.",
         })
         .markup("</p></div><div><button name=\"choice\" value=\"keep\">Keep what is here</button>")

@@ -1,6 +1,7 @@
 //! Conflicts on real processes: a secondary that is down misses a write, its primary is killed, and on the new branch somebody else
 //! writes the object. What comes back is a conflict; it is listed, shown and decided by command, once, and a retry of the decision is told
 //! what was decided. Where a namespace wants it, what comes back is held for a person, or discarded, though nobody touched the object.
+//! A decision that is cut off itself makes nobody apply a write twice.
 
 use crate::{asked, real, serving};
 use serde_json::{Value, json};
@@ -192,6 +193,76 @@ async fn what_was_cut_off_is_held_or_discarded_where_the_namespace_wants_that() 
         assert_eq!(none["conflicts"], json!([]));
     }
     assert_eq!(cluster.stop().await, Vec::<String>::new());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_decision_that_was_cut_off_is_not_taken_beside_its_conflict() {
+    let (mut cluster, _folder) = real::cluster(1, NODES, &[]).await;
+    let client = with_namespaces(&cluster, &[("orders", CutOff::Unspecified)]).await;
+    let orders = client.namespace("orders");
+
+    let (primary, other) = leave_alone(&mut cluster, &client).await;
+    let added = orders.add("n", "", 100).await.unwrap();
+    fail_over(&mut cluster, &client, &primary, &other).await;
+    let write = format!("0/{}@{}", added.request_id, added.pair);
+    until_conflicts(&cluster, 1).await;
+
+    let (primary, other) = leave_alone(&mut cluster, &client).await;
+    let taken = ask(&cluster, &["resolve", &write, "--take"]);
+    assert_eq!(taken.status, 0, "{}", taken.stderr);
+    fail_over(&mut cluster, &client, &primary, &other).await;
+
+    // Both hold the addition of 100.
+    let both = until_conflicts(&cluster, 2).await;
+    let decision = both.iter().find(|id| **id != write).unwrap();
+    let refused = ask(&cluster, &["resolve", decision, "--take"]);
+    assert_eq!(refused.status, 2, "{}", refused.stderr);
+    assert!(refused.stderr.contains(&write), "{}", refused.stderr);
+    assert_eq!(ask(&cluster, &["resolve", &write, "--take"]).status, 0);
+    assert_eq!(ask(&cluster, &["resolve", decision, "--keep"]).status, 0);
+    let counter = orders.get("n").await.unwrap().unwrap().counter("");
+    assert_eq!(counter, Some(102));
+    assert_eq!(cluster.stop().await, Vec::<String>::new());
+}
+
+/// Kills the secondary when it has everything. The primary's name, and the secondary's.
+async fn leave_alone(cluster: &mut LocalCluster, client: &Client) -> (String, String) {
+    wait_whole(client, u32::from(NODES), PATIENCE)
+        .await
+        .unwrap();
+    let orders = client.namespace("orders");
+    let last = orders.put("x", "everywhere").copies(1).await.unwrap();
+    assert_eq!(last.copies_durable, 1);
+    let primary = name_of(cluster, client, last.primary.0).await;
+    let other = other_node(cluster, &primary);
+    cluster.kill(&other).await.unwrap();
+    (primary, other)
+}
+
+/// The other one takes over, and adds 1 to n before the old primary comes back.
+async fn fail_over(cluster: &mut LocalCluster, client: &Client, primary: &str, other: &str) {
+    cluster.kill(primary).await.unwrap();
+    cluster.restart(other).unwrap();
+    cluster.wait_member_ready(other, PATIENCE).await.unwrap();
+    client.namespace("orders").add("n", "", 1).await.unwrap();
+    cluster.restart(primary).unwrap();
+    cluster.wait_member_ready(primary, PATIENCE).await.unwrap();
+}
+
+/// Their ids.
+async fn until_conflicts(cluster: &LocalCluster, count: usize) -> Vec<String> {
+    let began = Instant::now();
+    loop {
+        let listed = ask(cluster, &["list"]).document;
+        let all = listed["conflicts"].as_array().into_iter().flatten();
+        let ids: Vec<String> = all.map(|it| it["id"].as_str().unwrap().into()).collect();
+        if ids.len() == count {
+            return ids;
+        }
+        assert!(began.elapsed() < PATIENCE, "{listed}");
+        sleep(Duration::from_millis(100)).await;
+    }
 }
 
 /// Of one shard each, whole.
