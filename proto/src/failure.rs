@@ -248,7 +248,8 @@ reasons! {
     /// - What to do: Find the cause, so that it does not damage [another copy](repair.md#a-damaged-store).
     StorageCorrupt = "STORAGE_CORRUPT", Internal, TryElsewhere;
     /// The servers no longer keep the outcome of this request: its number is at or below the client's
-    /// [floor](client.md#sessions-and-request-ids), or the client id has expired.
+    /// [floor](client.md#sessions-and-request-ids), or the client id has expired. Or somebody [asked](cli.md#request) for the
+    /// request when no server had it, and after a failover a record under its id became a [conflict](cli.md#conflicts).
     ///
     /// - Applied: unknown
     /// - Metadata: `floor`, when the number is at or below it
