@@ -75,6 +75,9 @@ macro_rules! stories {
 stories! {
     a_broken_copy_begins_anew
     a_copy_that_could_not_lead_does_not_offer_itself
+    a_copy_that_cannot_read_its_last_record_is_rebuilt
+    a_copy_that_cannot_read_its_last_record_does_not_take_over
+    an_only_copy_goes_on_without_its_last_record
     a_copy_outside_the_set_is_fed_though_its_primary_is_damaged
     a_subscriber_that_was_cut_off_is_no_conflict
     a_broken_primary_gives_back_and_begins_anew

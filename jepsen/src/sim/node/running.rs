@@ -23,7 +23,7 @@ use understudy_protocol::pace::CopyPace;
 use understudy_protocol::shard::effect::{self, Caller, Effect, Input};
 use understudy_protocol::shard::message::Message;
 use understudy_protocol::shard::{Replica, Settings};
-use understudy_protocol::store::Batch;
+use understudy_protocol::store::{Batch, StoreError};
 use understudy_protocol::tables::ShardRow;
 use understudy_protocol::testing::KnownClients;
 use understudy_protocol::time::{Duration, Instant};
@@ -161,7 +161,9 @@ impl Running {
     /// Takes up copies that could not go on.
     fn open_again(&mut self, platform: &mut Platform) {
         for shard in self.copies.to_open_again(platform.now()) {
+            // Damage here passes, and is waited out like a disk that fails.
             let error = self.damage.read_error(shard);
+            let error = error.map(|error| StoreError::Io(error.to_string()));
             let saved = error.map_or_else(|| platform.disk.store.open_shard(shard), Err);
             let how = match &saved {
                 Ok(_) => "IS OPENED AGAIN",

@@ -323,7 +323,7 @@ impl Replica {
         if !matches!(self.role, Role::Idle) {
             return true;
         }
-        let Err(error) = self.local.try_uncommitted(context) else {
+        let Err(error) = self.local.try_to_lead(context) else {
             return true;
         };
         if let Err(error) = self.local.endures(error) {

@@ -224,7 +224,7 @@ impl Driver {
         for shard in self.copies.to_open_again(now) {
             let saved = self.environment.database.open_shard(shard);
             if let Err(error) = &saved {
-                tracing::warn!(%shard, %error, "a copy that could not go on cannot be opened; it is tried again");
+                tracing::warn!(%shard, %error, "the disk does not tell where a copy stands that could not go on");
             }
             if let Some(row) = self.copies.open_again(shard, saved, now) {
                 tracing::info!(%shard, "a copy that could not go on is opened again, and is to begin anew with a full copy");

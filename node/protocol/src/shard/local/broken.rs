@@ -7,11 +7,17 @@
 //!
 //! in_sync: a copy that is sealed first tries whether it could begin as primary. For a promotion takes those out of the set that are away, and
 //! where one member is enough they are no candidates afterwards. Only they could complete a copy that cannot read what it has to commit.
+//!
+//! Where the disk no longer tells how the log ends, the copy is opened as its process remembers it: all that it wrote is durable by then. Left
+//! broken it would follow nobody, so it would never be rebuilt, and keep the next damaged copy from its turn. It takes over from no other
+//! copy while its last record cannot be read: a sound one that comes back could not join its log there.
 
 use super::copy::{AssignedRole, LocalCopy, storage_failure};
+use crate::record::EncodedRecord;
 use crate::shard::effect::Context;
 use crate::store::{Meta, Saved, StoreError};
 use crate::time::Instant;
+use bytes::Bytes;
 use understudy_proto::LogPosition;
 use understudy_proto::failure::Failure;
 
@@ -82,24 +88,29 @@ impl LocalCopy {
         }
     }
 
+    fn is_alone(&self) -> bool {
+        self.assignment().is_some_and(|row| match &row.in_sync {
+            Some(set) => set.members.iter().all(|member| *member == self.id()),
+            None => row.secondaries.is_empty(),
+        })
+    }
+
     /// Whether a failover may choose it. A damaged copy is better than none.
     pub fn may_be_promoted(&self, now: Instant) -> bool {
-        let alone = || {
-            self.assignment().is_some_and(|row| match &row.in_sync {
-                Some(set) => set.members.iter().all(|member| *member == self.id()),
-                None => row.secondaries.is_empty(),
-            })
-        };
         let waited = || {
             self.damage
                 .is_older_than(self.interval().scale(OFFERS_ITSELF_INTERVALS, 1), now)
         };
-        let better_than_none = !self.is_broken() && (alone() || waited());
+        let better_than_none = !self.is_broken() && (self.is_alone() || waited());
         self.is_whole() && (!self.is_damaged() || better_than_none)
     }
 
-    /// in_sync: reads all that a new primary reads before it begins, the records after the commit point and the objects that they need.
-    pub fn try_uncommitted(&mut self, context: &Context<'_>) -> Result<(), StoreError> {
+    /// Reads what a new primary needs: the record at which others join its log, and in_sync the records after the commit point and the
+    /// objects that they need.
+    pub fn try_to_lead(&mut self, context: &Context<'_>) -> Result<(), StoreError> {
+        if self.is_damaged() && !self.is_alone() {
+            self.record(context, self.position())?;
+        }
         self.live.load_uncommitted(self.shard, context.stored)?;
         let replayed = self.live.replay_uncommitted(self.shard, context.stored);
         self.forget_states();
@@ -120,10 +131,11 @@ impl LocalCopy {
         self.is_broken() && self.is_at_rest() && self.damage.is_pause_over(self.interval(), now)
     }
 
-    /// The copy as its disk has it, in place of this one. False: it could not be read.
+    /// The copy as its disk has it, in place of this one. False: the disk failed, and may do better the next time.
     pub fn open_again(&mut self, saved: Result<Saved, StoreError>, now: Instant) -> bool {
         let saved = match saved {
             Ok(saved) => saved,
+            Err(StoreError::Corrupt(_)) => self.remembered(),
             Err(error) => {
                 self.damage.broke(error, now);
                 return false;
@@ -136,6 +148,22 @@ impl LocalCopy {
         self.witness = before.witness;
         self.damage = before.damage.opened_again();
         true
+    }
+
+    /// What the disk would tell of a broken copy that is at rest. Of the last record only its place counts, and nothing of what is staged: a
+    /// damaged copy gives that up.
+    fn remembered(&self) -> Saved {
+        let last = EncodedRecord {
+            pair: self.durable(),
+            bytes: Bytes::new(),
+            checksum: self.durable_checksum(),
+        };
+        Saved {
+            meta: self.meta.clone(),
+            last: Some(last),
+            staged_last: None,
+            orphans: self.orphans,
+        }
     }
 
     /// Takes back what a step changed in memory and did not come to write.

@@ -400,8 +400,9 @@ impl LocalCopy {
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         let mut changes = Vec::with_capacity(records.len());
+        let mut new = 0;
         for record in records {
-            self.orphans += u64::from(!self.is_orphan(context, record.pair)?);
+            new += u64::from(!self.is_orphan(context, record.pair)?);
             changes.push(StoreChange::MoveToOrphans {
                 // It stays where it is until the contents go.
                 generation: NO_GENERATION,
@@ -409,6 +410,7 @@ impl LocalCopy {
                 record,
             });
         }
+        self.orphans += new;
         self.orphans_batch = self.persist(changes, out);
         Ok(())
     }

@@ -19,7 +19,7 @@ use understudy_proto::{LogPosition, Version};
 
 impl LocalCopy {
     /// Whether the last records, from that version on, can be read. An undo takes them from the end, and a copy whose last record is
-    /// damaged cannot be opened again: so it is asked before.
+    /// damaged cannot be opened by the next process: so it is asked before.
     pub fn can_undo_from(
         &mut self,
         context: &Context<'_>,
