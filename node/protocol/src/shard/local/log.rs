@@ -30,17 +30,25 @@ impl LocalCopy {
         }
     }
 
-    /// The running checksum after the last record, and after the one before the first. in_sync: also at the commit point, where a full
-    /// copy begins. That record may be unreadable, and no later one is committed before the copy is complete.
+    /// The running checksum after the last record, and after the one before the first. in_sync: also from the commit point on, where a
+    /// full copy begins. These records may be unreadable, and none is committed before the copy is complete.
     pub fn checksum_at_ends(&self, pair: LogPosition) -> Option<u64> {
         match pair {
             _ if pair == self.live.position => Some(self.live.checksum),
             _ if pair == self.base() => Some(self.meta.live.base_checksum),
-            _ => {
-                let next = self.live.uncommitted.records().next()?;
-                (next.previous == pair).then_some(next.previous_checksum)
-            }
+            _ => Some(self.uncommitted_after(pair)?.previous_checksum),
         }
+    }
+
+    /// in_sync: the record after that one as it was logged, if it is not committed: then it is in memory.
+    pub fn next_from_memory(&self, after: LogPosition) -> Option<EncodedRecord> {
+        let next = self.uncommitted_after(after)?.encode();
+        (self.checksum_at_ends(next.pair) == Some(next.checksum)).then_some(next)
+    }
+
+    fn uncommitted_after(&self, pair: LogPosition) -> Option<&Record> {
+        let mut records = self.live.uncommitted.records();
+        records.find(|record| record.previous == pair)
     }
 
     /// A record of the log that is durable. `None`: it is not, or was trimmed.

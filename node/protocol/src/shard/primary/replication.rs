@@ -304,7 +304,7 @@ impl Streams {
     }
 }
 
-/// Records that are in memory no more.
+/// Records that are no longer kept for the copies.
 fn read_after(
     local: &LocalCopy,
     context: &Context<'_>,
@@ -313,7 +313,14 @@ fn read_after(
     let (shard, generation) = (local.shard(), local.generation());
     let from = after.version.next();
     let stored = context.stored;
-    let mut records = stored.records(shard, generation, from, RECORDS_MESSAGE_BYTES_MAX)?;
+    let mut records = match stored.records(shard, generation, from, RECORDS_MESSAGE_BYTES_MAX) {
+        Ok(records) => records,
+        // No full copy takes the place of what is not committed.
+        Err(error) => {
+            local.endures(error.clone())?;
+            vec![local.next_from_memory(after).ok_or(error)?]
+        }
+    };
     records.retain(|record| record.pair <= local.durable());
     Ok(records.into_iter().map(CachedRecord::new).collect())
 }
