@@ -16,6 +16,10 @@
 //!
 //! No log need show such a failover: a copy may have undone its tail for a primary whose records are gone. Its orphans show it. So whatever
 //! the epochs say, a cut lists every store that has orphans, unless a person gave it up.
+//!
+//! A disk shows a copy until its deletion is written. So what a running process holds may be gone a moment later, unless the row has it
+//! as a complete copy. Such a copy keeps the role that it has, as in every failover. But in an in_sync shard it may have entered the set
+//! since. If it has more than all others it is chosen as a person would choose it: it is promoted only if it still has as much.
 
 use super::report::{CopyFound, RecoveryAction, RecoveryReport, ShardFound};
 use super::{HeldCopy, Inventories};
@@ -46,6 +50,8 @@ struct FoundShard<'a> {
     nodes: &'a BTreeSet<NodeId>,
     /// Only of nodes that the tables know.
     copies: BTreeMap<CopyId, HeldCopy>,
+    /// Those of them that the lost managers may have let be deleted.
+    may_go: BTreeSet<CopyId>,
     /// The highest epoch of a record, and of a promise.
     last: Epoch,
     promised: Epoch,
@@ -124,9 +130,18 @@ impl<'a> FoundShard<'a> {
     ) -> FoundShard<'a> {
         let known = copies.iter().filter(|(copy, _)| nodes.contains(&copy.node));
         let known: BTreeMap<CopyId, HeldCopy> = known.copied().collect();
+        let may_go = known.iter().filter(|(copy, held)| {
+            let runs = found.stores[&copy.node].process.is_some();
+            runs && held.last.epoch <= row.epoch && !row.full_copies().any(|full| full == **copy)
+        });
+        let may_go: BTreeSet<CopyId> = may_go.map(|(copy, _)| *copy).collect();
+        let stays = |copy: &CopyId| !may_go.contains(copy);
         let whole = known.iter().filter(|(_, held)| held.is_whole());
+        let whole = whole.filter(|(copy, _)| stays(copy) || row.is_in_sync());
         let was_primary = |copy: CopyId| row.primary.map(ProcessId::copy) == Some(copy);
-        let best = whole.max_by_key(|(copy, held)| (held.last, held.complete, was_primary(**copy)));
+        let best = whole.max_by_key(|(copy, held)| {
+            (held.last, stays(copy), held.complete, was_primary(**copy))
+        });
         let has_candidate = row.candidates().any(|copy| found.has_store(copy));
         FoundShard {
             has_candidate: has_candidate && row.forcing().is_none(),
@@ -145,7 +160,14 @@ impl<'a> FoundShard<'a> {
             first,
             best: best.map(|(copy, held)| (*copy, held.last)),
             copies: known,
+            may_go,
         }
+    }
+
+    /// The copies that can be counted on.
+    fn staying(&self) -> impl Iterator<Item = (&CopyId, &HeldCopy)> {
+        let copies = self.copies.iter();
+        copies.filter(|(copy, _)| !self.may_go.contains(copy))
     }
 
     /// One cut for all failovers that the copies show and the row does not.
@@ -233,14 +255,14 @@ impl<'a> FoundShard<'a> {
         let Some((best, _)) = self.best else { return };
         lead(row, best);
         let whole = |held: &&HeldCopy| held.is_whole();
-        let logs = self.copies.values().filter(whole);
+        let logs = self.staying().map(|(_, held)| held).filter(whole);
         let base = logs.map(|held| held.base).max().unwrap_or_default();
         // With less, others could not undo what they have beyond it.
         let full = |copy: &CopyId| {
             let held = self.copies.get(copy).filter(whole);
             held.filter(|held| held.last >= base)
         };
-        for copy in self.copies.keys() {
+        for (copy, _) in self.staying() {
             if full(copy).is_some_and(|held| held.last.epoch == self.last) {
                 complete(row, *copy);
             }
@@ -263,7 +285,7 @@ impl<'a> FoundShard<'a> {
         row.eligible.clear();
         row.in_sync = row.primary.map(ProcessId::copy).into_iter().collect();
         let most = self.best.map(|(_, last)| last).filter(|_| certain);
-        for (copy, held) in &self.copies {
+        for (copy, held) in self.staying() {
             if held.is_whole() && Some(held.last) == most {
                 complete(row, *copy);
                 row.in_sync.insert(*copy);
@@ -304,18 +326,21 @@ impl<'a> FoundShard<'a> {
         let highest = row.epoch.max(self.promised).max(self.last).max(begun);
         let preferred = self.best.map(|(copy, _)| copy);
         let chosen = row.primary.map(ProcessId::copy);
-        let heard_all = self.found.all && action != RecoveryAction::Person;
+        let may_go = |(best, _): &(CopyId, _)| chosen == Some(*best) && self.may_go.contains(best);
+        let least = match action {
+            RecoveryAction::Person => Some(FOR_A_PERSON),
+            _ => self.best.filter(may_go).map(|(_, last)| last),
+        };
+        let is_sure = self.found.all && least.is_none();
         row.begun = Some(Begun {
             epoch: self.found.epoch_after(highest),
             preferred,
-            forced: chosen
-                .filter(|_| action == RecoveryAction::Person)
-                .map(|copy| Forced {
-                    copy,
-                    least: FOR_A_PERSON,
-                    stopped: None,
-                }),
-            uncertain: self.found.strict && row.is_in_sync() && !heard_all,
+            forced: chosen.zip(least).map(|(copy, least)| Forced {
+                copy,
+                least,
+                stopped: None,
+            }),
+            uncertain: self.found.strict && row.is_in_sync() && !is_sure,
         });
     }
 }

@@ -102,3 +102,51 @@ fn the_copy_that_a_recovery_only_named_is_no_candidate_after_another_was_chosen(
         assert_eq!(row.candidates().collect::<Vec<_>>(), [copy]);
     }
 }
+
+/// n3 has left the row, and was told to delete its copy. Its disk has not done so yet.
+fn with_a_copy_that_goes(
+    mode: ReplicationMode,
+    ends: [u64; 3],
+) -> (TablesHarness, ShardId, Vec<ProcessId>) {
+    let (mut harness, shard, nodes) = placed(mode);
+    let copy = nodes[2].copy();
+    harness.change(shard, RowOp::DropWitness { copy }).unwrap();
+    harness.change(shard, RowOp::Remove { copy }).unwrap();
+    let found = [
+        holds(nodes[0], shard, (1, ends[0])),
+        runs(nodes[1], shard, (1, ends[1]), &harness.tables),
+        runs(nodes[2], shard, (1, ends[2]), &harness.tables),
+    ];
+    harness.tables = recovered(&harness, &found).tables;
+    (harness, shard, nodes)
+}
+
+#[test]
+fn a_copy_that_may_be_being_deleted_gets_no_role() {
+    for (mode, ends) in [
+        (ReplicationMode::InSync, [9, 9, 9]),
+        (ReplicationMode::InSync, [9, 9, 5]),
+        (ReplicationMode::Lazy, [9, 9, 9]),
+        (ReplicationMode::Lazy, [9, 9, 10]),
+    ] {
+        let (harness, shard, nodes) = with_a_copy_that_goes(mode, ends);
+        let row = harness.tables.shard(shard).unwrap();
+        assert!(!row.names(nodes[2].copy()), "{row:?}");
+        assert_eq!(row.promotable().count(), 2, "{row:?}");
+    }
+}
+
+#[test]
+fn a_copy_that_may_be_being_deleted_and_has_most_is_promoted_only_with_all_of_it() {
+    let (mut harness, shard, nodes) = with_a_copy_that_goes(ReplicationMode::InSync, [9, 9, 10]);
+    let epoch = harness.tables.shard(shard).unwrap().begun.unwrap().epoch;
+    let promote = |last| RowOp::Promote {
+        epoch,
+        promoted: nodes[2],
+        last,
+        sealed: [nodes[2].copy()].into(),
+    };
+    assert!(harness.change(shard, promote(LogPosition::ZERO)).is_err());
+    let whole = promote(LogPosition::new(1, 10));
+    harness.change(shard, whole).unwrap();
+}
