@@ -4,13 +4,13 @@
 //! each shard begins with a failover to an epoch that it cannot have reached. Shards and namespaces keep their ids, because records and
 //! the fingerprints of requests bear them.
 //!
-//! A backup may be restored more than once, and clients have log positions of each time. So the epoch goes by the second of the restore,
-//! as that of a recovery does (`recovery/epochs.rs`).
+//! A backup may be restored more than once, and clients have log positions and revisions of each time. So epochs and revisions go by the
+//! time of the restore, as those of a recovery do (`recovery/epochs.rs`).
 
 use super::Changes;
 use crate::tables::answers::CommandResult;
 use crate::tables::naming::Namespace;
-use crate::tables::recovery::{REVISIONS, UNKNOWN};
+use crate::tables::recovery::{REVISIONS, REVISIONS_PER_MS, UNKNOWN};
 use crate::tables::refusal::{Refusal, check_name, invalid, not_allowed};
 use crate::tables::row::{Begun, ShardRow};
 use crate::tables::saved::{RestoreStep, RestoredRow};
@@ -59,6 +59,8 @@ impl Tables {
                 changes.revision = changes.revision.max(beyond);
                 self.reserve(*last_namespace, *last_shard);
                 if self.is_strict() {
+                    let by_time = self.clock_ms().saturating_mul(REVISIONS_PER_MS);
+                    changes.revision = changes.revision.max(Revision(by_time.min(NUMBERS_MAX)));
                     // Clients may have log positions of shards that the lost cluster deleted, or placed after the backup.
                     self.naming.spend_forgotten_epochs(changes.revision);
                 }

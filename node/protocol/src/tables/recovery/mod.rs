@@ -30,7 +30,7 @@ use understudy_proto::ids::{CopyId, Epoch, Incarnation, NamespaceId, NodeId, Rev
 /// Revisions that the lost managers may have given beyond all that anybody remembers: a thousand a second for eleven days.
 pub(super) const REVISIONS: u64 = 1_000_000_000;
 /// Far more than managers give.
-const REVISIONS_PER_MS: u64 = 100;
+pub(super) const REVISIONS_PER_MS: u64 = 100;
 /// Process starts, epochs of a shard, and ids that may have been given beyond what answers.
 pub(super) const UNKNOWN: u64 = 1_000_000;
 

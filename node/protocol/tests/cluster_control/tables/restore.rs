@@ -273,3 +273,32 @@ fn who_watched_the_lost_cluster_is_told_to_read_anew() {
     harness.bind("svc/new", None).unwrap();
     assert_eq!(harness.tables.changes_to_watch(read).unwrap().count(), 1);
 }
+
+/// Clients of the cluster that was restored first have its revisions, and log positions of namespaces that were made there.
+#[test]
+fn a_backup_that_is_restored_again_gives_no_revision_and_no_first_epoch_twice() {
+    let (saved, _) = backup(ReplicationMode::Lazy);
+    let [first, second] = [2_000, 600_000].map(|ms| {
+        let (mut harness, process) = empty();
+        clock(&mut harness, NOW + ms);
+        let epoch = Epoch(1);
+        let last = begin(&mut harness, &saved, RestoredCopy { epoch, process });
+        run(&mut harness, last).unwrap();
+        harness.bind(&format!("svc/{ms}"), None).unwrap();
+        let shard = harness.create("later", 1).unwrap().first_shard;
+        let place = RowOp::Place {
+            primary: process,
+            secondaries: Vec::new(),
+        };
+        harness.change(shard, place).unwrap();
+        (harness.tables.shard(shard).unwrap().epoch, harness.tables)
+    });
+    let watch = second.1.changes_to_watch(first.1.revision());
+    assert!(watch.is_err(), "it would never hear of the other name");
+    assert!(
+        second.0.0 > first.0.0 + 500,
+        "{} after {}",
+        second.0,
+        first.0
+    );
+}
