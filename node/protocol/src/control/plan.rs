@@ -97,14 +97,16 @@ impl Leader {
             .map(|op| release_witness(row, op))
     }
 
-    /// A witness whose node is down keeps the primary from that lease. While none is here all stay: whichever comes back
-    /// first can then say that the lease is over.
+    /// A witness whose node is down keeps the primary from that lease. While none is heard all stay: whichever comes back
+    /// first can then say that the lease is over. That another one is not down yet is not enough: it may have failed a moment later, or
+    /// before this leader was elected.
     fn drop_lost_witness(&self, turn: &Turn, row: &ShardRow) -> Option<RowOp> {
         let lost = |copy: &&CopyId| {
             let copy_state = self.copy_state(turn, row, **copy);
             matches!(copy_state, CopyState::Away | CopyState::Gone)
         };
-        let others = !row.witnesses.iter().all(|copy| lost(&copy));
+        let stays = |copy: &CopyId| !lost(&copy) && self.is_heard(turn, *copy);
+        let others = row.witnesses.iter().any(stays);
         let copy = *row.witnesses.iter().find(lost).filter(|_| others)?;
         Some(RowOp::DropWitness { copy })
     }
@@ -213,7 +215,8 @@ impl Leader {
 
     /// A copy that its node could not go on with begins anew: one at a time, only beside a primary that is sound, and never one
     /// that may have what nobody else has. One that an in-sync set needs stays, unless it left the set, and stays out: it breaks
-    /// whenever it follows, so nothing will commit with it.
+    /// whenever it follows, so nothing will commit with it. A primary that fell silent may be gone, whatever it reported last, and
+    /// then the damaged copy may be the only one that can take over.
     fn give_up_damaged(&self, turn: &Turn, shard: ShardId, row: &ShardRow) -> Option<RowOp> {
         let report = |copy: CopyId| self.nodes.report(shard, copy);
         let damaged = |copy: &CopyId| {
@@ -224,7 +227,8 @@ impl Leader {
         // in_sync: it follows its epoch only once the start is committed, which may wait for this very copy.
         let has_begun =
             primary.followed == row.epoch || (row.is_in_sync() && primary.last.epoch == row.epoch);
-        let may = !primary.damaged && has_begun && !row.joining.iter().any(&damaged);
+        let is_sound = !primary.damaged && self.is_heard(turn, row.primary?.copy());
+        let may = is_sound && has_begun && !row.joining.iter().any(&damaged);
         let given = |copy: &CopyId| {
             let report = report(*copy);
             report.is_some_and(|report| has_given_all(report, row, *copy))
@@ -326,6 +330,15 @@ impl Leader {
             Some(_) => CopyState::Away,
             None => CopyState::Here,
         }
+    }
+
+    /// Whether this leader heard the copy's process, and does not suspect it. It goes by the node's row and not by the time: when
+    /// that row changes, and at a process's first reports, its shards are looked at again.
+    fn is_heard(&self, turn: &Turn, copy: CopyId) -> bool {
+        let status = self.nodes.status(copy.node);
+        let state = turn.tables.node(copy.node).map(|node| node.state);
+        status.is_some_and(|status| status.process().copy() == copy)
+            && matches!(state, Some(NodeState::Up | NodeState::Draining))
     }
 
     /// Since when the shard is known to lack a copy or a place.

@@ -73,6 +73,20 @@ fn damaged_copies_begin_anew_one_after_the_other_beside_a_sound_primary() {
     assert!(second.len() == 1 && second != first, "{second:?}");
 }
 
+/// If the primary is gone, a copy that joins could not take over.
+#[test]
+fn a_damaged_copy_stays_a_secondary_while_its_primary_is_suspected() {
+    let mut harness = LeaderHarness::new();
+    let (primary, others) = (harness.primary(S1), harness.others(S1));
+    harness.tells(primary, false, Epoch(1), 0);
+    harness.pass(700, &others);
+    harness.tells(others[0], true, Epoch(1), 0);
+    assert!(harness.entry(S1).begun.is_none());
+    assert!(harness.joining().is_empty(), "the primary's report is old");
+    harness.pass(50, &[1, 2, 3]);
+    assert_eq!(harness.joining(), [others[0]]);
+}
+
 #[test]
 fn a_damaged_copy_first_gives_what_only_it_may_have() {
     let mut harness = LeaderHarness::new();

@@ -1,0 +1,50 @@
+//! When the leader takes a witness out of the set: only beside one that it hears. The last one may be the only one that can say that the
+//! primary's lease is over.
+
+use super::*;
+
+impl LeaderHarness {
+    fn witnesses(&self) -> BTreeSet<u64> {
+        let witnesses = self.entry(S1).witnesses.iter();
+        witnesses.map(|copy| copy.node.0).collect()
+    }
+
+    fn state(&self, n: u64) -> NodeState {
+        self.tables.node(NodeId(n)).unwrap().state
+    }
+}
+
+#[test]
+fn a_witness_that_is_down_stays_while_the_other_one_is_suspected() {
+    let mut harness = LeaderHarness::new();
+    let (primary, others) = (harness.primary(S1), harness.others(S1));
+    let (first, second) = (others[0], others[1]);
+    harness.pass(300, &[primary, second]);
+    harness.pass(800, &[primary]);
+    assert_eq!(harness.state(first), NodeState::Down);
+    assert_eq!(harness.state(second), NodeState::Suspect);
+    assert_eq!(harness.witnesses(), BTreeSet::from([first, second]));
+
+    harness.pass(50, &[primary, second]);
+    assert_eq!(harness.witnesses(), BTreeSet::from([second]));
+}
+
+#[test]
+fn a_witness_that_is_down_stays_until_a_new_leader_has_heard_the_other_one() {
+    let mut harness = LeaderHarness::new();
+    let (primary, others) = (harness.primary(S1), harness.others(S1));
+    let (down, unheard) = (others[0], others[1]);
+    harness.lead();
+    let node = NodeId(down);
+    harness.apply(Command::SetNodeState {
+        node,
+        revision: harness.tables.node(node).unwrap().revision,
+        state: NodeState::Down,
+    });
+    harness.pass(100, &[primary]);
+    assert_eq!(harness.state(down), NodeState::Down);
+    assert_eq!(harness.witnesses(), BTreeSet::from([down, unheard]));
+
+    harness.report(unheard, S1, Epoch(1), Epoch(1), 0);
+    assert_eq!(harness.witnesses(), BTreeSet::from([unheard]));
+}
