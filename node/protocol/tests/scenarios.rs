@@ -121,6 +121,7 @@ stories! {
     a_forced_promotion_passes_over_a_delta
     a_full_copy_goes_at_its_pace
     a_full_copy_is_interrupted_and_resumed
+    a_full_copy_that_the_log_left_behind_begins_again_at_once
     a_late_chunk_of_an_earlier_full_copy_is_not_taken
     late_chunks_take_nothing_from_a_candidate
     records_wait_until_the_chunks_are_on_the_disk

@@ -48,6 +48,9 @@ impl Primary {
             None | Some(CopyProgress::Records) => {
                 return self.answer_subscription(local, context, subscribe, true, out);
             }
+            Some(_) if is_in_vain(local, &subscribe) => {
+                return self.answer_subscription(local, context, subscribe, true, out);
+            }
             Some(progress) => progress.clone(),
         };
         let since = subscribe.delta_since;
@@ -175,4 +178,11 @@ impl Primary {
             None => Ok(()),
         }
     }
+}
+
+/// Whether the log no longer has the records that a full copy needs after its chunks. It would be told to begin again after the last
+/// chunk, for the log never reaches further back than now; so it is told before the next one. The first chunk says where its records begin.
+fn is_in_vain(local: &LocalCopy, subscribe: &Subscribe) -> bool {
+    let has_begun = subscribe.copying != Some(CopyProgress::Objects { after: None });
+    has_begun && subscribe.delta_since.is_none() && subscribe.position < local.base()
 }
