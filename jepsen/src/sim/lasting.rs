@@ -1,5 +1,8 @@
 //! What stays broken: one node, for good, when everything else has healed. Whatever shard has enough sound copies besides has to take
 //! writes within seconds, however the node is broken, and whatever it was to the shard.
+//!
+//! In one case the manual asks for a person first: the old primary and its last witness are both gone. One broken node never brings that
+//! about, only a store that was destroyed besides. The person then says that the primary is stopped, and the shard has to take writes.
 
 use super::faults::FaultKind;
 use super::simulation::Simulation;
@@ -50,6 +53,14 @@ pub enum Whose {
     Successor,
 }
 
+/// The node that stays broken, as a person sees it.
+#[derive(Clone, Copy, Debug)]
+pub struct BrokenNode {
+    pub node: usize,
+    /// The managers will never get a promise from it.
+    pub is_silent: bool,
+}
+
 impl Lasting {
     pub fn draw(dice: &mut Dice, nodes: usize) -> Lasting {
         let how = [
@@ -96,11 +107,15 @@ impl Simulation {
         if let Some(shard) = self.unplaced().filter(|_| !self.is_over()) {
             return Err(format!("shard {shard} finds no place beside n{}", node + 1));
         }
-        for shard in self.able_without(node) {
-            if !before.contains(&shard) || self.is_over() {
-                continue;
+        let mut able = self.able_without(node);
+        able.retain(|shard| before.contains(shard));
+        let helped = self.call_a_person(&able, self.broken_node(node, lasting.how));
+        for shard in able {
+            if self.is_over() {
+                break;
             }
-            if self.run_probes(&[shard]).is_err() && self.able_without(node).contains(&shard) {
+            let fails = self.run_probes(&[shard]).is_err();
+            if fails && (helped.contains(&shard) || self.able_without(node).contains(&shard)) {
                 let what = self.role_in(shard, node);
                 return Err(format!(
                     "shard {} takes no write while only n{} is broken ({:?}), {what}",
@@ -111,6 +126,27 @@ impl Simulation {
             }
         }
         Ok(())
+    }
+
+    /// Those of the shards for which a person had to say that the primary is stopped.
+    fn call_a_person(&mut self, shards: &[u32], broken: BrokenNode) -> Vec<u32> {
+        let mut helped = shards.to_vec();
+        helped.retain(|shard| self.say_that_lost_primary_stopped(self.shard(*shard), Some(broken)));
+        if !helped.is_empty() {
+            self.run_until(self.env.now_us() + self.patience_us());
+        }
+        helped
+    }
+
+    fn broken_node(&self, node: usize, how: Brokenness) -> BrokenNode {
+        use Brokenness::*;
+        let is_lost = |copy| self.managers.tables().is_lost(copy);
+        let is_silent = match how {
+            Down | CutOff | DiskHangs | WithoutManagers => true,
+            DiskIsFull | Deaf | Mute | Alone => false,
+            GivenUp => self.env.copy_at(node).is_some_and(is_lost),
+        };
+        BrokenNode { node, is_silent }
     }
 
     /// Two leases, the silence after which a copy is given up, and what the managers need.

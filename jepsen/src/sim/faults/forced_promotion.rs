@@ -6,6 +6,7 @@
 use super::apply::Undo;
 use crate::dice::{Dice, Purpose};
 use crate::sim::event::Event;
+use crate::sim::lasting::BrokenNode;
 use crate::sim::network::Endpoint;
 use crate::sim::simulation::Simulation;
 use understudy_proto::{CopyId, ProcessId, ShardId};
@@ -171,32 +172,53 @@ impl Simulation {
     /// Where a primary's store and those of all its witnesses are gone, only a person can say that its lease is over. The row may have
     /// lost its other witnesses after these stores were destroyed.
     pub(in crate::sim) fn say_that_lost_primaries_stopped(&mut self) {
-        let rows = self.managers.tables().shards().iter();
-        let commands = rows.filter_map(|(shard, row)| {
-            let (shard, revision) = (*shard, row.revision);
-            let forced = self.successor_of_lost(shard, row)?;
-            Some(Command::ForcePromotion {
-                shard,
-                revision,
-                forced,
-            })
-        });
-        for command in commands.collect::<Vec<_>>() {
-            self.env.note(format_args!("A PERSON says {command:?}"));
-            self.managers.command(command, &mut self.env);
+        let shards: Vec<ShardId> = self.managers.tables().shards().keys().copied().collect();
+        for shard in shards {
+            self.say_that_lost_primary_stopped(shard, None);
         }
     }
 
-    fn successor_of_lost(&self, shard: ShardId, row: &ShardRow) -> Option<Forced> {
+    /// The same for one shard, perhaps beside a node that stays broken. False: it needs no person.
+    pub(in crate::sim) fn say_that_lost_primary_stopped(
+        &mut self,
+        shard: ShardId,
+        broken: Option<BrokenNode>,
+    ) -> bool {
+        let row = self.managers.tables().shard(shard);
+        let command = row.and_then(|row| {
+            Some(Command::ForcePromotion {
+                shard,
+                revision: row.revision,
+                forced: self.successor_of_lost(shard, row, broken)?,
+            })
+        });
+        let Some(command) = command else {
+            return false;
+        };
+        self.env.note(format_args!("A PERSON says {command:?}"));
+        self.managers.command(command, &mut self.env);
+        true
+    }
+
+    fn successor_of_lost(
+        &self,
+        shard: ShardId,
+        row: &ShardRow,
+        broken: Option<BrokenNode>,
+    ) -> Option<Forced> {
         let waits = row.begun.is_some() && !row.primary_is_stopped() && !row.witnesses.is_empty();
-        let primary = row.primary.filter(|_| waits)?;
+        let primary = row.primary.filter(|it| waits && !self.runs(*it))?;
         let host_of = |copy: CopyId| self.hosts.iter().find(|host| host.store == copy.store);
+        let silent = broken.filter(|it| it.is_silent).map(|it| it.node);
+        let may_answer = |copy| host_of(copy).is_some_and(|host| Some(host.number) != silent);
         let mut bound = row.witnesses.iter().copied().chain([primary.copy()]);
-        if bound.any(|copy| host_of(copy).is_some()) {
+        if bound.any(may_answer) {
             return None;
         }
+        let broken = broken.map(|it| it.node);
         let left = row.candidates().filter_map(|copy| {
-            let replica = host_of(copy)?.process.as_ref()?.replica(shard)?;
+            let host = host_of(copy).filter(|host| Some(host.number) != broken)?;
+            let replica = host.process.as_ref()?.replica(shard)?;
             Some((replica.report().durable, copy))
         });
         let (least, copy) = left.max()?;
