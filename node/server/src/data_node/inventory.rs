@@ -11,10 +11,10 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use understudy_proto::{ClusterId, NodeId, ProcessId, Revision, StoreId};
+use understudy_proto::{ClusterId, NodeId, ProcessId, Revision, ShardId, StoreId};
 use understudy_protocol::control::message;
 use understudy_protocol::record::expiry::{ShardState, shard_state_id};
-use understudy_protocol::store::{StoreError, Stored};
+use understudy_protocol::store::{Generation, StoreError, Stored};
 use understudy_protocol::tables::Registration;
 use understudy_protocol::tables::recovery::{HeldCopy, Inventory, KnownTables, Led};
 use understudy_store::storage::Database;
@@ -45,14 +45,15 @@ impl Holder {
     pub fn inventory(&self) -> Result<Inventory, StoreError> {
         let mut copies = Vec::new();
         let mut newest_client_ms = 0;
+        let mut forgot = Revision::ZERO;
         for shard in self.database.shards()? {
             let saved = self.database.open_shard(shard)?;
             let generation = saved.meta.live.generation;
             let newest = self.database.newest_client(shard, generation)?;
             newest_client_ms = newest_client_ms.max(newest.map_or(0, |client| client.unix_ms()));
+            forgot = forgot.max(forgot_by(&self.database, shard, generation)?);
             copies.push(HeldCopy::of(shard, &saved));
         }
-        let forgot_by = forgot_by(&self.database)?;
         // After the copies: nothing that they show came from newer tables than those that are told.
         let followed = self.directory.as_ref();
         let followed = followed.and_then(|directory| directory.read().known());
@@ -64,7 +65,7 @@ impl Holder {
             registration: self.registration.clone(),
             copies,
             newest_client_ms,
-            forgot_by,
+            forgot_by: forgot,
             follows: followed.is_some(),
             tables: followed.or_else(|| self.remembered.clone()),
             feature_level: self.database.feature_level(),
@@ -72,22 +73,18 @@ impl Holder {
     }
 }
 
-/// The newest tables by which a copy found that a session had ended, and forgot its requests.
-pub(super) fn forgot_by(database: &Database) -> Result<Revision, StoreError> {
-    let mut newest = Revision::ZERO;
-    for shard in database.shards()? {
-        let state = database.open_shard(shard).and_then(|saved| {
-            let generation = saved.meta.live.generation;
-            database.dedup(shard, generation, shard_state_id())
-        });
-        match state {
-            Ok(Some(state)) => newest = newest.max(ShardState::of(&state).sessions),
-            // A copy that cannot read it runs no new request.
-            Ok(None) | Err(StoreError::Corrupt(_)) => {}
-            Err(error) => return Err(error),
-        }
+/// The newest tables by which the copy found that a session had ended, and forgot its requests.
+pub(super) fn forgot_by(
+    database: &Database,
+    shard: ShardId,
+    generation: Generation,
+) -> Result<Revision, StoreError> {
+    match database.dedup(shard, generation, shard_state_id()) {
+        Ok(Some(state)) => Ok(ShardState::of(&state).sessions),
+        // A copy that cannot read it runs no new request.
+        Ok(None) | Err(StoreError::Corrupt(_)) => Ok(Revision::ZERO),
+        Err(error) => Err(error),
     }
-    Ok(newest)
 }
 
 /// What an earlier process of the folder followed last.

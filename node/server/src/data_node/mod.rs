@@ -140,10 +140,8 @@ async fn live(config: NodeConfig, process: Process) -> Result<(), RoleError> {
         database,
         start: found,
     } = ready;
-    let forgot_by = inventory::forgot_by(&database)
-        .map_err(|error| RoleError::Failed(format!("the store cannot be read: {error}")))?;
     let registration = Registration {
-        forgot_by: Some(forgot_by),
+        forgot_by: Some(found.forgot_by),
         node: folder.identity().id.map(Into::into),
         ..registration(&config, &process, store, database.damage().is_some())
     };

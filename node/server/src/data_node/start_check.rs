@@ -8,16 +8,17 @@
 //!
 //! A single copy that cannot be repaired sets the whole store aside, because the disk may have damaged others, too.
 
+use super::inventory::forgot_by;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Instant;
 use understudy_ports::data_folder::DataFolder;
 use understudy_ports::process::RoleError;
-use understudy_proto::ShardId;
 use understudy_proto::failure::Reason;
 use understudy_proto::limits::DAMAGED_STORES_MAX;
+use understudy_proto::{Revision, ShardId};
 use understudy_protocol::startup::{StartupFindings, Window, check};
-use understudy_protocol::store::{Batch, StoreError};
+use understudy_protocol::store::{Batch, Saved, StoreError};
 use understudy_store::storage::{Database, OpenError, Options};
 
 /// A store that may be served from.
@@ -27,7 +28,7 @@ pub struct Ready {
     pub start: StartCheck,
 }
 
-/// What the start found, for the status page and the metrics.
+/// What the start found, for the registration, the status page and the metrics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StartCheck {
     pub copies: u64,
@@ -37,6 +38,8 @@ pub struct StartCheck {
     pub repairs: BTreeMap<ShardId, Repairs>,
     /// Copies that are damaged, in a store that is kept all the same.
     pub damaged: BTreeMap<ShardId, StoreError>,
+    /// The newest tables by which a copy found that a session had ended, and forgot its requests.
+    pub forgot_by: Revision,
     /// The store that this process began with was not fit to be used: a new store id was drawn.
     pub replaced: bool,
     /// Damaged stores that the folder keeps, of this start and of earlier ones.
@@ -168,10 +171,24 @@ fn check_copy(
     start: &mut StartCheck,
 ) -> Result<(), Unfit> {
     let saved = database.open_shard(shard).map_err(unfit_to_read)?;
+    let compared = compare(database, shard, &saved, window, start);
+    // After the repairs, and also of a copy that is damaged elsewhere.
+    let forgot = forgot_by(database, shard, saved.meta.live.generation).map_err(unfit_to_read)?;
+    start.forgot_by = start.forgot_by.max(forgot);
+    compared
+}
+
+fn compare(
+    database: &Database,
+    shard: ShardId,
+    saved: &Saved,
+    window: Window,
+    start: &mut StartCheck,
+) -> Result<(), Unfit> {
     if let Some(damage) = database.log_damage(shard) {
         return Err(unfit_to_read(damage));
     }
-    let findings = check(shard, &saved, database, window).map_err(unfit_to_read)?;
+    let findings = check(shard, saved, database, window).map_err(unfit_to_read)?;
     start.records += findings.examined;
     repair(database, shard, findings, start)
 }

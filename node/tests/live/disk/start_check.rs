@@ -9,9 +9,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use understudy_ports::data_folder::{DataFolder, Role};
 use understudy_ports::process::RoleError;
-use understudy_proto::{ClientId, ClusterId, RequestId, Sequence, ShardId, Version};
+use understudy_proto::{
+    ClientId, ClusterId, LogPosition, RequestId, Revision, Sequence, ShardId, Version,
+};
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::object::Value as ObjectValue;
+use understudy_protocol::record::expiry::{ShardState, shard_state_id};
 use understudy_protocol::store::{Batch, Stored};
 use understudy_protocol::testing::History;
 use understudy_server::data_node::start_check::{Ready, Repairs, prepare};
@@ -81,6 +84,22 @@ fn a_sound_store_is_compared_and_left_alone() {
     assert_eq!((ready.start.copies, ready.start.records), (2, 22));
     assert!(ready.start.repairs.is_empty() && !ready.start.replaced);
     assert_eq!(folder.identity().store, store);
+}
+
+#[test]
+fn a_start_finds_the_newest_tables_by_which_any_copy_forgot() {
+    let data = filled();
+    raw(data.path(), |db| {
+        let dedup = db.cf_handle("dedup").unwrap();
+        for (shard, sessions) in SHARDS.into_iter().zip([Revision(9), Revision(4)]) {
+            let removed = LogPosition::ZERO;
+            let state = ShardState { sessions, removed }.entry().encode();
+            let at = keys::dedup(shard, 0, shard_state_id());
+            db.put_cf(dedup, at, state).unwrap();
+        }
+    });
+    let (ready, _folder) = start(data.path());
+    assert_eq!(ready.unwrap().start.forgot_by, Revision(9));
 }
 
 #[test]
