@@ -21,6 +21,7 @@ mod load;
 mod managers;
 mod manual;
 mod page;
+mod panics;
 mod plain;
 mod real;
 mod relay;
