@@ -3,6 +3,7 @@
 mod contract;
 mod crash;
 mod damage;
+mod dropped;
 mod full_disk;
 mod large_files;
 mod power_cut;
