@@ -9,6 +9,7 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use understudy_client::proto::LogPosition;
 use understudy_client::proto::failure::{Failure, Reason};
 use understudy_client::retry::Backoff;
 use understudy_client::{AttemptError, Class, Client, Error, Settings, Transport};
@@ -480,4 +481,58 @@ async fn nobody_asks_for_a_deleted_namespace_until_it_is_used_again() {
     while watches() < 5 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
+}
+
+/// Far more than a client remembers without need.
+fn name_many_namespaces(client: &Client) {
+    for number in 0..1_000 {
+        client.namespace(&format!("other-{number}"));
+    }
+}
+
+#[tokio::test]
+async fn a_route_that_nobody_uses_is_let_go_and_what_the_session_saw_is_not() {
+    let server = Fake::start().await;
+    server.route(route(1, &[1], &[&server], &[]));
+    server.on_execute(|_| Reply::Answer(applied(7)));
+    let client = connect(&server, quick()).await;
+    let asked = || server.seen(|seen| seen.routes);
+    let shop = client.namespace("shop");
+    shop.put("a", "1").await.expect("written");
+    let first = asked();
+    name_many_namespaces(&client);
+    client.namespace("shop").route().await.expect("a route");
+    assert_eq!(asked(), first, "it is in use");
+    drop(shop);
+    name_many_namespaces(&client);
+    let shop = client.namespace("shop");
+    shop.route().await.expect("a route");
+    assert_eq!(asked(), first + 1, "it was let go");
+    assert_eq!(shop.token(0), LogPosition::new(1, 7));
+}
+
+#[tokio::test]
+async fn what_a_session_saw_of_a_deleted_namespace_is_let_go() {
+    let server = Fake::start().await;
+    server.route(route(1, &[1], &[&server], &[]));
+    server.on_execute(|_| Reply::Answer(applied(7)));
+    let settings = Settings {
+        watch_routes: true,
+        ..quick()
+    };
+    let client = connect(&server, settings).await;
+    let shop = client.namespace("shop");
+    shop.put("a", "1").await.expect("written");
+    while server.seen(|seen| seen.route_watches) == 0 {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    server.delete_namespace(true);
+    // The route is given until the client knows that the namespace is gone.
+    while shop.route().await.is_ok() {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    assert_eq!(shop.token(0), LogPosition::new(1, 7));
+    drop(shop);
+    name_many_namespaces(&client);
+    assert_eq!(client.namespace("shop").token(0), LogPosition::ZERO);
 }

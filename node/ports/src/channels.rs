@@ -83,11 +83,17 @@ impl Channels {
 
     /// The connection to `host:port`. An error: that is no address.
     pub fn get(&self, address: &str) -> Result<Channel, String> {
-        self.one_of(&self.open, address, STREAM_WINDOW)
+        self.one_of(&self.open, address, STREAM_WINDOW, Instant::now())
     }
 
-    fn one_of(&self, open: &Open, address: &str, stream_window: u32) -> Result<Channel, String> {
-        let (mut open, now) = (open.lock(), Instant::now());
+    fn one_of(
+        &self,
+        open: &Open,
+        address: &str,
+        stream_window: u32,
+        now: Instant,
+    ) -> Result<Channel, String> {
+        let mut open = open.lock();
         if let Some((channel, used)) = open.get_mut(address) {
             *used = now;
             return Ok(channel.clone());
@@ -120,10 +126,40 @@ impl Apart {
         }
         let Ok(place) = self.channels.places.clone().try_acquire_owned() else {
             let crowd = &self.channels.crowd;
-            return self.channels.one_of(crowd, address, READER_WINDOW);
+            return self
+                .channels
+                .one_of(crowd, address, READER_WINDOW, Instant::now());
         };
         let channel = self.channels.connect(address, READER_WINDOW)?;
         own.insert(address.to_string(), (channel.clone(), place));
         Ok(channel)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// No call is made, so nothing is connected.
+    #[tokio::test]
+    async fn addresses_that_processes_left_are_let_go_and_one_in_use_stays() {
+        let (channels, began) = (Channels::new(Connector::plain()), Instant::now());
+        let get = |port: u32, now| {
+            let address = format!("127.0.0.1:{port}");
+            let got = channels.one_of(&channels.open, &address, STREAM_WINDOW, now);
+            got.unwrap();
+        };
+        for moves in 0..3 * ADDRESSES as u32 {
+            let now = began + UNUSED * moves;
+            get(1, now);
+            get(2 + moves, now);
+            let open = channels.open.lock();
+            assert!(
+                open.len() <= ADDRESSES,
+                "{} after {moves} moves",
+                open.len()
+            );
+            assert!(open.contains_key("127.0.0.1:1"));
+        }
     }
 }

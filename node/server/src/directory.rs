@@ -356,3 +356,26 @@ impl Directory {
         Some(self.shards.get(&shard)?.assignment(me))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_session_that_ended_is_forgotten_once_nobody_can_open_it_again() {
+        let floor_ms = FORGET_SESSIONS_EVERY_MS;
+        let [open, ended] = [1, 2].map(|n| ClientId::from_parts(floor_ms, n));
+        let ended_above = ClientId::from_parts(floor_ms + 1, 3);
+        let mut directory = Directory::default();
+        for (client, open) in [(open, true), (ended, false), (ended_above, false)] {
+            let session = KnownSession { open, owner: None };
+            directory.sessions.insert(client, session);
+        }
+        assert!(directory.may_forget_sessions(floor_ms));
+        directory.forget_sessions(floor_ms);
+        assert!(!directory.may_forget_sessions(floor_ms + 1));
+        let kept = [open, ended, ended_above].map(|client| directory.session(client).is_some());
+        assert_eq!(kept, [true, false, true]);
+        assert_eq!(directory.client_session(ended), ClientSession::Ended);
+    }
+}

@@ -2,6 +2,7 @@
 //!
 //! No handler does work in its own future: a write that reached the mailbox is finished whatever becomes of the call.
 
+mod activity;
 mod arrival;
 mod read;
 mod scan;

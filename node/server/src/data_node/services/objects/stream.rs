@@ -3,6 +3,7 @@
 //! One task reads items and hands them to the threads of their shards. Their answers gather in a sink, and whenever the connection can
 //! take a message it gets what has gathered. An item for another node is passed on by a task of its own.
 
+use super::activity::Activity;
 use super::arrival::Arrivals;
 use super::write::{CheckedWrite, Trace};
 use super::{read, write};
@@ -10,11 +11,9 @@ use crate::data_node::node::Node;
 use crate::shard::responder::{StreamReplyKind, StreamSlot};
 use crate::shard::{ReadMode, ReadResponder, Responder, StreamReply, StreamSink};
 use prost::Message;
-use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 use tokio::sync::Semaphore;
 use tonic::{Status, Streaming};
 use understudy_ports::access::{Rights, Who};
@@ -33,10 +32,6 @@ use understudy_protocol::time::{Duration as Length, Instant};
 pub type StreamOut =
     Pin<Box<dyn futures::Stream<Item = Result<v1::StreamResponse, Status>> + Send>>;
 
-/// How often a client's activity is noted, however much it writes.
-const ACTIVITY_EVERY: Duration = Duration::from_secs(1);
-/// Clients of one stream whose activity is remembered.
-const ACTIVE_MAX: usize = 4_096;
 /// Of one message; a larger answer goes alone.
 const ANSWERS_BYTES: usize = 1024 * 1024;
 /// Of one answer, which has a tag and a length of its own in the message. A message that the client does not take would end the
@@ -51,8 +46,7 @@ struct Session {
     /// One permit for each item that is not answered.
     room: Arc<Semaphore>,
     arrivals: Arrivals,
-    /// Clients that wrote on this stream, and when their activity was last told.
-    active: HashMap<ClientId, std::time::Instant>,
+    activity: Activity,
 }
 
 /// `call`: counts its requests, if anybody does.
@@ -80,7 +74,7 @@ pub(super) fn start(
         sink: sink.clone(),
         room: room.clone(),
         arrivals: Arrivals::new(clock::now()),
-        active: HashMap::new(),
+        activity: Activity::default(),
     };
     tokio::spawn(async move {
         session.receive(incoming).await;
@@ -334,14 +328,10 @@ impl Session {
     }
 
     fn note_activity(&mut self, client: ClientId) {
-        let now = std::time::Instant::now();
-        let told = self.active.get(&client);
-        if told.is_none_or(|at| now.duration_since(*at) >= ACTIVITY_EVERY) {
-            if self.active.len() >= ACTIVE_MAX {
-                // A gateway's stream has all its clients. Who is forgotten is told once more.
-                self.active.clear();
-            }
-            self.active.insert(client, now);
+        if self
+            .activity
+            .is_to_be_told(client, std::time::Instant::now())
+        {
             self.node.sessions.active(client);
         }
     }
