@@ -11,6 +11,7 @@ use understudy_protocol::time::Duration;
 mod access;
 mod features;
 mod forced;
+mod full;
 mod harness;
 mod in_sync;
 mod late;
