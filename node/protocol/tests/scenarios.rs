@@ -143,6 +143,7 @@ stories! {
     an_orphan_of_a_forgotten_client_may_have_run
     an_orphan_that_read_what_changed_is_a_conflict
     an_orphan_that_the_client_repeated
+    an_attempt_that_failed_comes_back_before_one_that_ran
     an_orphan_whose_object_changed_is_a_conflict
     an_undo_survives_a_crash
     an_open_update_finds_an_object_damaged
