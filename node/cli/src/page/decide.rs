@@ -64,6 +64,9 @@ pub(super) async fn decide(
             if conflict.state() != decision.shown {
                 return Err(changed(&this));
             }
+            if decision.choice == "take" && conflict.cut_off_ops().is_none() {
+                return Err(wrong("this conflict has nothing to take"));
+            }
             who.begins(|| {
                 let (namespace, choice) = (&decision.namespace, &decision.choice);
                 format!("decide conflict {id} of namespace {namespace}: {choice}")
