@@ -121,17 +121,22 @@ impl Copies {
         if wanted || self.claims.contains_key(&shard) {
             return false;
         }
-        if let Some(replica) = self.replicas.remove(&shard) {
+        if let Some(replica) = self.replicas.get(&shard) {
             out.push(Notice::Report(CopyReport {
                 present: false,
-                ..report(shard, &replica)
+                ..report(shard, replica)
             }));
         }
+        self.forget(shard);
+        true
+    }
+
+    fn forget(&mut self, shard: ShardId) {
+        self.replicas.remove(&shard);
         self.asks.remove(&shard);
         self.changed.remove(&shard);
         self.delta_scans.remove(&shard);
         self.ticks.forget(shard);
-        true
     }
 
     /// Copies that could not go on and are to be opened again ([`Copies::open_again`]).
@@ -265,10 +270,14 @@ impl Copies {
         }
     }
 
-    /// Tells of every copy that may have changed since the last time.
+    /// Tells of every copy that may have changed since the last time. One that is gone with its shard is told of for the last time.
     pub fn reports(&mut self, out: &mut Vec<Notice>) {
         for shard in std::mem::take(&mut self.changed) {
-            out.push(Notice::Report(report(shard, &self.replicas[&shard])));
+            let replica = &self.replicas[&shard];
+            out.push(Notice::Report(report(shard, replica)));
+            if replica.is_gone() {
+                self.forget(shard);
+            }
         }
     }
 

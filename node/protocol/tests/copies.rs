@@ -280,12 +280,14 @@ fn the_copies_of_a_deleted_shard_are_let_go() {
     let notices = primary.assign(Assignment::of_nobody(Revision(2)));
     assert_eq!(notices, vec![Notice::GiveUp(SHARD)]);
     assert_eq!(primary.reported(), vec![true]);
+    assert!(primary.copies.get(SHARD).is_some());
     // The managers' revision may be older than what this process has seen.
     primary.step(Input::Delete {
         revision: Revision(1),
     });
     assert_eq!(primary.reported(), vec![false]);
     assert_eq!(primary.store.shards().unwrap(), vec![]);
+    assert!(primary.copies.get(SHARD).is_none());
 }
 
 #[test]
@@ -298,8 +300,12 @@ fn what_a_copy_promised_is_kept_as_long_as_its_shard() {
         revision: Revision(2),
     });
     assert_eq!(moved.store.shards().unwrap(), vec![SHARD]);
+    assert_eq!(moved.reported(), vec![false]);
+    assert!(moved.copies.get(SHARD).is_some());
     moved.assign(Assignment::of_nobody(Revision(3)));
     assert_eq!(moved.store.shards().unwrap(), vec![]);
+    assert_eq!(moved.reported(), vec![false]);
+    assert!(moved.copies.get(SHARD).is_none());
 }
 
 #[test]

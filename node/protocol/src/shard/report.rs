@@ -94,6 +94,12 @@ impl Replica {
         self.local.is_present()
     }
 
+    /// Whether its shard was deleted, the disk has nothing of it any more, and nobody waits for it.
+    pub fn is_gone(&self) -> bool {
+        let is_deleted = self.assignment().is_some_and(|row| row.is_of_nobody());
+        is_deleted && !self.is_present() && self.local.is_at_rest() && self.next_tick().is_none()
+    }
+
     /// Whether a full copy has to take the place of its contents.
     pub fn is_damaged(&self) -> bool {
         self.local.is_damaged()

@@ -142,6 +142,9 @@ impl Driver {
     }
 
     fn assign(&mut self, shard: ShardId, row: Assignment) {
+        if row.is_of_nobody() {
+            self.hurried.remove(&shard);
+        }
         if self.copies.lacks(shard, &row)
             && let Err(error) = self.open(shard)
         {
