@@ -5,7 +5,8 @@
 //! the fingerprints of requests bear them.
 //!
 //! A backup may be restored more than once, and clients have log positions and revisions of each time. So epochs and revisions go by the
-//! time of the restore, as those of a recovery do (`recovery/epochs.rs`).
+//! time of the restore, as those of a recovery do (`recovery/epochs.rs`). The revisions of a cluster that was itself restored or recovered
+//! may be ahead of the time. Then the time says how far beyond them a restore begins.
 
 use super::Changes;
 use crate::tables::answers::CommandResult;
@@ -60,7 +61,11 @@ impl Tables {
                 self.reserve(*last_namespace, *last_shard);
                 if self.is_strict() {
                     let by_time = self.clock_ms().saturating_mul(REVISIONS_PER_MS);
-                    changes.revision = changes.revision.max(Revision(by_time.min(NUMBERS_MAX)));
+                    let by_time = match by_time.min(NUMBERS_MAX) {
+                        by_time if by_time >= beyond.0 => by_time,
+                        by_time => beyond.0 + by_time % REVISIONS,
+                    };
+                    changes.revision = changes.revision.max(Revision(by_time));
                     // Clients may have log positions of shards that the lost cluster deleted, or placed after the backup.
                     self.naming.spend_forgotten_epochs(changes.revision);
                 }

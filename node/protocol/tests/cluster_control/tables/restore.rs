@@ -302,3 +302,25 @@ fn a_backup_that_is_restored_again_gives_no_revision_and_no_first_epoch_twice() 
         first.0
     );
 }
+
+/// After a restore or a recovery revisions go by the time already, and a backup that is made then has them.
+#[test]
+fn a_young_backup_of_a_restored_cluster_gives_no_revision_twice() {
+    let restored = |saved: &SavedTables, ms| {
+        let (mut harness, process) = empty();
+        clock(&mut harness, NOW + ms);
+        let epoch = Epoch(1);
+        let last = begin(&mut harness, saved, RestoredCopy { epoch, process });
+        run(&mut harness, last).unwrap();
+        harness.bind(&format!("svc/{ms}"), None).unwrap();
+        harness.tables
+    };
+    let mut tables = restored(&backup(ReplicationMode::Lazy).0, 2_000);
+    for round in 1..=3 {
+        let saved = tables.saved(&tables.namespaces().map(|it| it.id).collect());
+        let [first, second] = [0, 600_000].map(|ms| restored(&saved, round * 1_000_000 + ms));
+        let watch = second.changes_to_watch(first.revision()).is_ok();
+        assert!(!watch, "it would never hear of the other name");
+        tables = second;
+    }
+}
