@@ -347,7 +347,7 @@ impl ShardRow {
         Ok(())
     }
 
-    fn mark_joining(&mut self, copy: CopyId, leaving: bool) -> Result<(), Refusal> {
+    pub(super) fn mark_joining(&mut self, copy: CopyId, leaving: bool) -> Result<(), Refusal> {
         let may_leave = leaving && self.joining.contains(&copy);
         if !(self.is_secondary(copy) || may_leave) {
             return Err(not_allowed("that copy is no secondary"));

@@ -20,6 +20,9 @@
 //! A disk shows a copy until its deletion is written. So what a running process holds may be gone a moment later, unless the row has it
 //! as a complete copy. Such a copy keeps the role that it has, as in every failover. But in an in_sync shard it may have entered the set
 //! since. If it has more than all others it is chosen as a person would choose it: it is promoted only if it still has as much.
+//!
+//! The word to delete a copy comes with a heartbeat, and may be ahead of the row in all tables that are left. So a secondary that has
+//! nothing joins anew, also beside a primary that runs.
 
 use super::report::{CopyFound, RecoveryAction, RecoveryReport, ShardFound};
 use super::{HeldCopy, Inventories};
@@ -200,6 +203,9 @@ impl<'a> FoundShard<'a> {
             store.is_some_and(|store| store.process == Some(process))
         };
         let runs = row.primary.is_some_and(runs) && self.last <= row.epoch;
+        if runs {
+            self.let_the_empty_join(row);
+        }
         let begun = row.begun.is_some() || self.promised > row.epoch;
         if runs && self.found.all && !begun {
             return RecoveryAction::Stays;
@@ -221,6 +227,15 @@ impl<'a> FoundShard<'a> {
         }
         self.begin_failover(row, action);
         action
+    }
+
+    fn let_the_empty_join(&self, row: &mut ShardRow) {
+        for (copy, held) in &self.copies {
+            if row.is_secondary(*copy) && !held.is_whole() {
+                let marked = row.mark_joining(*copy, false);
+                marked.expect("a secondary may join anew");
+            }
+        }
     }
 
     /// A shard that the tables do not show as placed, though it may be. False: it certainly is not, or nobody answers.

@@ -150,3 +150,23 @@ fn a_copy_that_may_be_being_deleted_and_has_most_is_promoted_only_with_all_of_it
     let whole = promote(LogPosition::new(1, 10));
     harness.change(shard, whole).unwrap();
 }
+
+/// The folder and all nodes followed a manager that was cut off. The leader let n3 go meanwhile, and said so in the answer to a heartbeat.
+#[test]
+fn a_copy_that_was_deleted_by_a_row_that_nobody_knows_joins_anew() {
+    for mode in [ReplicationMode::InSync, ReplicationMode::Lazy] {
+        for answering in [&[0, 1, 2][..], &[0, 2]] {
+            let (harness, shard, nodes) = placed(mode);
+            let found = answering.iter().map(|n| nodes[*n]);
+            let found = found.map(|node| runs(node, shard, (1, 9), &harness.tables));
+            let mut found: Vec<Inventory> = found.collect();
+            let deleted = &mut found.last_mut().unwrap().copies[0];
+            (deleted.last, deleted.present) = (LogPosition::ZERO, false);
+            let tables = recovered(&harness, &found).tables;
+            let row = tables.shard(shard).unwrap();
+            let candidates: Vec<CopyId> = row.candidates().collect();
+            assert_eq!(candidates, [nodes[1].copy(), nodes[0].copy()]);
+            assert!(row.joining.contains(&nodes[2].copy()), "{row:?}");
+        }
+    }
+}
