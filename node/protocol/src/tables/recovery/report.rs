@@ -44,7 +44,7 @@ pub enum RecoveryAction {
     Stays,
     /// The most advanced copy becomes primary.
     Failover,
-    /// in_sync: copies that do not answer may have committed writes that the others lack. A person chooses.
+    /// No candidate answers, or in_sync: copies that do not answer may have committed writes that the others lack. A person chooses.
     Person,
     /// It was not placed yet.
     Placement,

@@ -226,7 +226,11 @@ impl<'a> FoundShard<'a> {
             action = RecoveryAction::Person;
         }
         self.begin_failover(row, action);
-        action
+        // The row needs no choice then: a candidate that comes back ends the failover.
+        match row.promotable().any(|copy| self.found.has_store(copy)) {
+            true => action,
+            false => RecoveryAction::Person,
+        }
     }
 
     fn let_the_empty_join(&self, row: &mut ShardRow) {

@@ -170,3 +170,17 @@ fn a_copy_that_was_deleted_by_a_row_that_nobody_knows_joins_anew() {
         }
     }
 }
+
+/// Only an old copy answers. The shard goes on by itself when a complete one comes back, and not before.
+#[test]
+fn the_report_promises_no_failover_for_which_no_candidate_has_answered() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+    let copy = nodes[2].copy();
+    harness.change(shard, RowOp::MarkJoining { copy }).unwrap();
+    let found = [runs(nodes[2], shard, (1, 9), &harness.tables)];
+    let Recovered { tables, report } = recovered(&harness, &found);
+    let row = tables.shard(shard).unwrap();
+    let candidates: Vec<CopyId> = row.promotable().collect();
+    assert_eq!(candidates, [nodes[1].copy(), nodes[0].copy()]);
+    assert_eq!(report.shards[0].action, RecoveryAction::Person);
+}
