@@ -78,6 +78,7 @@ stories! {
     a_copy_that_cannot_read_its_last_record_is_rebuilt
     a_copy_that_cannot_read_its_last_record_does_not_take_over
     an_only_copy_goes_on_without_its_last_record
+    a_sound_copy_joins_a_log_at_an_unreadable_record
     a_damaged_primary_sends_what_is_not_committed_from_memory
     a_copy_outside_the_set_is_fed_though_its_primary_is_damaged
     a_subscriber_that_was_cut_off_is_no_conflict

@@ -10,7 +10,7 @@
 //!
 //! Where the disk no longer tells how the log ends, the copy is opened as its process remembers it: all that it wrote is durable by then. Left
 //! broken it would follow nobody, so it would never be rebuilt, and keep the next damaged copy from its turn. It takes over from no other
-//! copy while its last record cannot be read: a sound one that comes back could not join its log there.
+//! copy while its last record cannot be read: a sound one that comes back may lack that record.
 
 use super::copy::{AssignedRole, LocalCopy, storage_failure};
 use crate::record::EncodedRecord;
@@ -105,7 +105,7 @@ impl LocalCopy {
         self.is_whole() && (!self.is_damaged() || better_than_none)
     }
 
-    /// Reads what a new primary needs: the record at which others join its log, and in_sync the records after the commit point and the
+    /// Reads what a new primary needs: its last record, which others may lack, and in_sync the records after the commit point and the
     /// objects that they need.
     pub fn try_to_lead(&mut self, context: &Context<'_>) -> Result<(), StoreError> {
         if self.is_damaged() && !self.is_alone() {

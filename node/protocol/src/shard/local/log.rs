@@ -40,6 +40,14 @@ impl LocalCopy {
         }
     }
 
+    /// The running checksum after a record, as the next one on the disk tells it, if that can be read.
+    pub fn checksum_by_next(&self, context: &Context<'_>, pair: LogPosition) -> Option<u64> {
+        let (generation, version) = (self.live.generation, pair.version.next());
+        let encoded = context.stored.record(self.shard, generation, version);
+        let (next, _) = Record::decode(&encoded.ok()??.bytes).ok()?;
+        (next.previous == pair).then_some(next.previous_checksum)
+    }
+
     /// in_sync: the record after that one as it was logged, if it is not committed: then it is in memory.
     pub fn next_from_memory(&self, after: LogPosition) -> Option<EncodedRecord> {
         let next = self.uncommitted_after(after)?.encode();

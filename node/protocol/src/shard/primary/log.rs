@@ -249,8 +249,14 @@ impl Log {
         if let Some(cached) = tail.find(|cached| cached.record.pair == pair) {
             return Ok(Some(cached.record.checksum));
         }
-        let record = local.record(context, pair)?;
-        Ok(record.map(|record| record.checksum))
+        match local.record(context, pair) {
+            Ok(record) => Ok(record.map(|record| record.checksum)),
+            // A sound copy that ends there may be all that still has what is damaged here, and could get no full copy.
+            Err(error) => {
+                local.endures(error.clone())?;
+                local.checksum_by_next(context, pair).map(Some).ok_or(error)
+            }
+        }
     }
 
     /// A record of this log, durable or not; `None`: it was trimmed.
