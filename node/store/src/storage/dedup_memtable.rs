@@ -5,6 +5,9 @@
 //! *mark*, says from where on the log is read again when the store is opened; without one the family `dedup` has everything.
 //! An entry is *flushed* when it is written there: with a batch of its copy once the mark lies far behind, and at once before
 //! anything but new records of the live generation changes entries.
+//!
+//! A record that cannot be read again takes only its own entries with it. Its copy is damaged then, but may be the only one and serve, and
+//! a request that it does not know would run again.
 
 use super::by_request::ByRequest;
 use parking_lot::RwLock;
@@ -69,7 +72,7 @@ struct Tail {
     half: Option<(Version, usize)>,
     entries: ByRequest<RecentEntry>,
     entry_bytes: usize,
-    /// The log could not be read again to its end.
+    /// Not all of the log could be read again.
     damage: Option<StoreError>,
 }
 
@@ -223,7 +226,7 @@ impl DedupMemtable {
         self.0.write().live.insert(shard, generation);
     }
 
-    /// Reads again what the log tells after a mark. `records` gives some from a version on.
+    /// Reads again what the log tells after a mark. `records` gives some from a version on, or the next that can be read.
     pub fn read_again(
         &self,
         (shard, generation): GenerationOf,
@@ -234,7 +237,7 @@ impl DedupMemtable {
         let mut tails = self.0.write();
         loop {
             let page = records(tail.end.next());
-            match page.and_then(|page| tail.read(&page, &tails.limits)) {
+            match page.map(|page| tail.read(&page, &tails.limits)) {
                 Ok(true) => {}
                 Ok(false) => break,
                 Err(error) => {
@@ -458,22 +461,26 @@ impl Tail {
         }
     }
 
-    /// Takes in some records that follow on its end. False: there are none.
-    fn read(&mut self, records: &[EncodedRecord], limits: &Limits) -> Result<bool, StoreError> {
+    /// Takes in some records after its end. False: there are none.
+    fn read(&mut self, records: &[EncodedRecord], limits: &Limits) -> bool {
         for encoded in records {
             let damaged =
                 |what: &str| StoreError::Corrupt(format!("record {}: {what}", encoded.pair));
             if encoded.pair.version != self.end.next() {
-                return Err(damaged("records before it are missing"));
+                self.damage = Some(damaged("records before it are missing, or cannot be read"));
             }
-            let (record, _) = Record::decode(&encoded.bytes).map_err(|error| damaged(error.0))?;
             self.ends_with(encoded, limits);
-            for (id, entry) in record.dedup_after() {
-                // Some of it may have been flushed.
-                self.tell(id, entry, true);
+            match Record::decode(&encoded.bytes) {
+                Ok((record, _)) => {
+                    for (id, entry) in record.dedup_after() {
+                        // Some of it may have been flushed.
+                        self.tell(id, entry, true);
+                    }
+                }
+                Err(error) => self.damage = Some(damaged(error.0)),
             }
         }
-        Ok(!records.is_empty())
+        !records.is_empty()
     }
 }
 

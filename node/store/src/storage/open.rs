@@ -31,7 +31,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use understudy_proto::{StoreId, Version};
 use understudy_protocol::features::FeatureLevel;
-use understudy_protocol::store::{Meta, Stored};
+use understudy_protocol::store::Meta;
 
 /// What an operator may set.
 #[derive(Clone, Debug)]
@@ -256,7 +256,7 @@ impl Database {
             self.begin_flush();
         }
         for ((shard, generation), mark) in marks {
-            let records = |from| self.records(shard, generation, from, READ_AGAIN_BYTES);
+            let records = self.readable_records(shard, generation, READ_AGAIN_BYTES);
             self.dedup_memtable
                 .read_again((shard, generation), mark, records);
         }

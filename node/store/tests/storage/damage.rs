@@ -1,7 +1,7 @@
 //! Damaged, foreign and locked stores: an error that names what is wrong, never a panic, never less than there was.
 
 use crate::unreadable;
-use crate::world::{Disk, SHARD, Store, batch, open, puts, small};
+use crate::world::{Disk, Killed, SHARD, Store, batch, copied, open, puts, small};
 use bytes::Bytes;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -179,6 +179,34 @@ fn a_record_that_vanished_is_damage_and_not_the_end() {
     let database = open(folder.path());
     let records = database.records(SHARD, 0, Version(1), usize::MAX);
     assert!(matches!(records, Err(StoreError::Corrupt(_))));
+}
+
+/// Such a copy may be the only one, and serve. A request that it does not know runs again.
+#[test]
+fn a_damaged_record_takes_no_other_requests_entry_with_it() {
+    let mut killed = Killed::new();
+    for batch in puts(SHARD, 10).1 {
+        killed.write(batch);
+    }
+    for (versions, vanish) in [(4..=4, false), (2..=6, false), (4..=5, true)] {
+        let folder = copied(killed.0.folder());
+        raw(folder.path(), |db| {
+            let log = db.cf_handle("log").unwrap();
+            for version in versions.clone() {
+                let key = keys::record(SHARD, 0, Version(version));
+                match vanish {
+                    true => db.delete_cf(log, key).unwrap(),
+                    false => db.put_cf(log, key, b"\x02garbage").unwrap(),
+                }
+            }
+        });
+        let database = open(folder.path());
+        assert!(database.log_damage(SHARD).is_some());
+        let known = database.dedup_after(SHARD, 0, None, usize::MAX).unwrap();
+        let known = known.items.iter().map(|(_, entry)| entry.pair.version.0);
+        let readable = (2..=11).filter(|version| !versions.contains(version));
+        assert_eq!(known.collect::<Vec<_>>(), readable.collect::<Vec<_>>());
+    }
 }
 
 #[test]

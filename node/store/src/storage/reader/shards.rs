@@ -3,10 +3,10 @@
 use super::{corrupt, current, decode_record, unknown};
 use crate::storage::keys::{self, Family, KeyRange};
 use crate::storage::open::Database;
-use understudy_proto::ShardId;
+use understudy_proto::{ShardId, Version};
 use understudy_protocol::codec::Malformed;
 use understudy_protocol::record::EncodedRecord;
-use understudy_protocol::store::{Generation, Meta, Saved, StoreError};
+use understudy_protocol::store::{Generation, Meta, Saved, StoreError, Stored};
 
 impl Database {
     /// What a copy holds, for a replica that starts.
@@ -39,6 +39,35 @@ impl Database {
     /// Why dedup entries of a copy are missing that only its log tells.
     pub fn log_damage(&self, shard: ShardId) -> Option<StoreError> {
         self.dedup_memtable.damage(shard)
+    }
+
+    /// Gives some records from a version on. Once it met damage they come one by one, without those that cannot be read.
+    pub(in crate::storage) fn readable_records(
+        &self,
+        shard: ShardId,
+        generation: Generation,
+        bytes_max: usize,
+    ) -> impl FnMut(Version) -> Result<Vec<EncodedRecord>, StoreError> {
+        let mut one_by_one_upto = None;
+        move |from| {
+            let end = match one_by_one_upto {
+                Some(end) => end,
+                None => match self.records(shard, generation, from, bytes_max) {
+                    Err(error @ StoreError::Corrupt(_)) => {
+                        let last = self.last_record(shard, generation)?.ok_or(error)?;
+                        *one_by_one_upto.insert(last.pair.version)
+                    }
+                    read => return read,
+                },
+            };
+            for version in (from.0..=end.0).map(Version) {
+                match self.record(shard, generation, version) {
+                    Ok(None) | Err(StoreError::Corrupt(_)) => {}
+                    read => return Ok(read?.into_iter().collect()),
+                }
+            }
+            Ok(Vec::new())
+        }
     }
 
     /// Records without meta would be a copy whose promise was lost.
