@@ -22,7 +22,7 @@
 //! since. If it has more than all others it is chosen as a person would choose it: it is promoted only if it still has as much.
 //!
 //! The word to delete a copy comes with a heartbeat, and may be ahead of the row in all tables that are left. So a secondary that has
-//! nothing joins anew, also beside a primary that runs.
+//! nothing joins anew, also beside a primary that runs, and a candidate that has nothing does not count as one that answered.
 
 use super::report::{CopyFound, RecoveryAction, RecoveryReport, ShardFound};
 use super::{HeldCopy, Inventories};
@@ -145,7 +145,8 @@ impl<'a> FoundShard<'a> {
         let best = whole.max_by_key(|(copy, held)| {
             (held.last, stays(copy), held.complete, was_primary(**copy))
         });
-        let has_candidate = row.candidates().any(|copy| found.has_store(copy));
+        let has_contents = |copy| known.get(&copy).is_some_and(HeldCopy::is_whole);
+        let has_candidate = row.candidates().any(has_contents);
         FoundShard {
             has_candidate: has_candidate && row.forcing().is_none(),
             found,

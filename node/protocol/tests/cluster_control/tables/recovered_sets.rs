@@ -184,3 +184,16 @@ fn the_report_promises_no_failover_for_which_no_candidate_has_answered() {
     assert_eq!(candidates, [nodes[1].copy(), nodes[0].copy()]);
     assert_eq!(report.shards[0].action, RecoveryAction::Person);
 }
+
+/// n1 and n3 committed up to 1.20 without n2. Only n1 has heard that n3 was let go then, and n1 is lost with the managers.
+#[test]
+fn a_member_that_has_nothing_is_no_candidate_that_answered() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
+    leaves_the_set(&mut harness, shard, nodes[1]);
+    let mut found = [nodes[1], nodes[2]].map(|node| runs(node, shard, (1, 9), &harness.tables));
+    let deleted = &mut found[1].copies[0];
+    (deleted.last, deleted.present) = (LogPosition::ZERO, false);
+    let Recovered { tables, report } = recovered(&harness, &found);
+    assert_eq!(report.shards[0].action, RecoveryAction::Person);
+    assert!(tables.shard(shard).unwrap().awaits_a_person());
+}
