@@ -25,6 +25,8 @@ pub struct Assignment {
     pub witnesses: BTreeSet<CopyId>,
     /// The newest epoch that a forced promotion began: what an in_sync copy undoes of earlier epochs may have been acknowledged.
     pub forced: Option<Epoch>,
+    /// There is no such shard any more. A row from before its placement names nobody either, and a manager that is behind may still tell it.
+    pub deleted: bool,
 }
 
 /// Who has to have a record before it is committed.
@@ -47,7 +49,7 @@ impl InSyncSet {
 impl Assignment {
     /// Whether there is no such shard any more.
     pub fn is_of_nobody(&self) -> bool {
-        self.epoch == Epoch::ZERO
+        self.deleted
     }
 
     /// Of a shard that was deleted.
@@ -64,6 +66,7 @@ impl Assignment {
             in_sync: None,
             witnesses: BTreeSet::new(),
             forced: None,
+            deleted: true,
         }
     }
 

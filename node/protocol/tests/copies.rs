@@ -63,6 +63,7 @@ fn row(revision: u64, epoch: u64, primary: ProcessId, secondaries: &[CopyId]) ->
         in_sync: None,
         witnesses: Default::default(),
         forced: None,
+        deleted: false,
     }
 }
 
@@ -288,6 +289,32 @@ fn the_copies_of_a_deleted_shard_are_let_go() {
     assert_eq!(primary.reported(), vec![false]);
     assert_eq!(primary.store.shards().unwrap(), vec![]);
     assert!(primary.copies.get(SHARD).is_none());
+}
+
+/// The process was started again, and follows a manager that has been cut off since before the shard was placed.
+#[test]
+fn a_row_from_before_the_placement_takes_no_promise_away() {
+    let (me, other) = (process(1, 1), process(2, 1));
+    let mut sealed = Process::new(me);
+    sealed.assign(row(2, 1, other, &[me.copy()]));
+    sealed.step(Input::Seal(effect::Seal {
+        caller: Caller(1),
+        epoch: Epoch(2),
+        hand_over: None,
+        grace: None,
+    }));
+    let mut again = Process::new(process(1, 2));
+    again.store = sealed.store;
+    let saved = again.store.open_shard(SHARD).unwrap();
+    again.copies.open(SHARD, saved, again.now);
+    again.assign(Assignment {
+        primary: None,
+        ..row(1, 0, other, &[])
+    });
+    again.reported();
+    again.assign(row(2, 1, other, &[me.copy()]));
+    let kept = again.store.open_shard(SHARD).unwrap().meta.promise;
+    assert_eq!(kept, Epoch(2), "it would bear witness to the old primary");
 }
 
 #[test]

@@ -355,6 +355,7 @@ impl<const IN_SYNC: bool> Product<IN_SYNC> {
             }),
             witnesses: BTreeSet::new(),
             forced: None,
+            deleted: false,
         }
     }
 

@@ -115,6 +115,7 @@ impl Trio {
             epoch: Epoch(1),
             primary: Some(members[0].id),
             secondaries: members[1..].iter().map(|m| m.id.copy()).collect(),
+            deleted: false,
             ..Assignment::of_nobody(Revision(1))
         };
         let mut trio = Trio {

@@ -159,6 +159,7 @@ impl ShardRow {
             }),
             witnesses: self.witnesses.clone(),
             forced: self.forced,
+            deleted: false,
         }
     }
 

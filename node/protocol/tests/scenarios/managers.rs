@@ -71,6 +71,7 @@ impl World {
             in_sync: in_sync.clone(),
             witnesses: self.copies_of(&witnesses)?.into_iter().collect(),
             forced,
+            deleted: false,
         };
         let row = Row {
             epoch,
