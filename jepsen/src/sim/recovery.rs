@@ -89,7 +89,7 @@ impl Simulation {
         let feature_level = store.feature_level;
         let held = |shard| Some(HeldCopy::of(shard, &store.open_shard(shard).ok()?));
         let process = host.process.as_ref().and_then(|process| process.id());
-        Inventory {
+        let mut found = Inventory {
             cluster: followed.cluster(),
             node: self.env.copy_at(host.number).map(|copy| copy.node),
             store: host.store,
@@ -99,7 +99,10 @@ impl Simulation {
             follows: process.is_some(),
             feature_level,
             ..Inventory::default()
-        }
+        };
+        let copy = |shard| host.process.as_ref()?.replica(shard);
+        found.leave_out_deleted(|shard| Some(copy(shard)?.report().position));
+        found
     }
 
     /// One of the primaries is cut off with them, until it must have a successor.

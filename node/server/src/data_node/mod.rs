@@ -533,7 +533,7 @@ fn add_public(routes: &mut RoutesBuilder, node: &Arc<Node>) {
 
 fn internal_routes(node: &Arc<Node>) -> Routes {
     let limit = INTERNAL_MESSAGE_BYTES_MAX;
-    let inventory = InventoryServer::new(node.holder.clone());
+    let inventory = InventoryServer::new(node.clone());
     let replication = ReplicationService::new(ReplicationServer::new(node.clone()))
         .max_decoding_message_size(limit)
         .max_encoding_message_size(limit);

@@ -39,6 +39,18 @@ impl Inventory {
         let store = self.store;
         self.node.map(|node| CopyId { node, store })
     }
+
+    /// A disk shows a copy until its deletion is written, and no tables that are left need tell of it. `end`: where a log ends in the
+    /// memory of the process, asked after the disk was read. A copy that has no record there has nothing to lead with. It stays present:
+    /// if the process ends before the disk has done it, its records are back.
+    pub fn leave_out_deleted(&mut self, end: impl Fn(ShardId) -> Option<LogPosition>) {
+        for held in &mut self.copies {
+            if held.last > LogPosition::ZERO && end(held.shard) == Some(LogPosition::ZERO) {
+                (held.base, held.last) = (LogPosition::ZERO, LogPosition::ZERO);
+                held.complete = false;
+            }
+        }
+    }
 }
 
 /// One copy as it is on the disk.

@@ -23,6 +23,7 @@
 //!
 //! The word to delete a copy comes with a heartbeat, and may be ahead of the row in all tables that are left. So a secondary that has
 //! nothing joins anew, also beside a primary that runs, and a candidate that has nothing does not count as one that answered.
+//! A process tells a copy as empty from the moment in which it takes that word (`held`).
 
 use super::report::{CopyFound, RecoveryAction, RecoveryReport, ShardFound};
 use super::{HeldCopy, Inventories};

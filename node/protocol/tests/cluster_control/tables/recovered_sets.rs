@@ -197,3 +197,27 @@ fn a_member_that_has_nothing_is_no_candidate_that_answered() {
     assert_eq!(report.shards[0].action, RecoveryAction::Person);
     assert!(tables.shard(shard).unwrap().awaits_a_person());
 }
+
+/// The leader let n3 go by a row that nobody knows. Its process has deleted the copy, and its disk hangs.
+#[test]
+fn a_copy_whose_deletion_is_not_written_yet_joins_anew() {
+    for mode in [ReplicationMode::InSync, ReplicationMode::Lazy] {
+        for answering in [&[0, 1, 2][..], &[0, 2], &[1, 2]] {
+            let (harness, shard, nodes) = placed(mode);
+            let found = answering.iter().map(|n| {
+                let mut found = runs(nodes[*n], shard, (1, 9), &harness.tables);
+                let end = match n {
+                    2 => LogPosition::ZERO,
+                    _ => LogPosition::new(1, 10),
+                };
+                found.leave_out_deleted(|_| Some(end));
+                found
+            });
+            let found: Vec<Inventory> = found.collect();
+            let tables = recovered(&harness, &found).tables;
+            let row = tables.shard(shard).unwrap();
+            assert_eq!(row.joining, [nodes[2].copy()].into(), "{row:?}");
+            assert!(row.promotable().any(|copy| copy == nodes[1].copy()));
+        }
+    }
+}

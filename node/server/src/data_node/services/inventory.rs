@@ -3,10 +3,12 @@
 //! While no manager takes the registration it is all that the node serves.
 
 use crate::data_node::inventory::Holder;
-use crate::data_node::node::{stopping, store_failure};
+use crate::data_node::node::{Node, stopping, store_failure};
 use bytes::{Bytes, BytesMut};
 use futures::Stream;
+use std::collections::BTreeMap;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 use tonic::service::Routes;
@@ -33,11 +35,16 @@ const END_LIMIT: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub struct InventoryServer {
     holder: Holder,
+    /// `None`: the process has opened no copy yet.
+    node: Option<Arc<Node>>,
 }
 
 impl InventoryServer {
-    pub fn new(holder: Holder) -> InventoryServer {
-        InventoryServer { holder }
+    pub(crate) fn new(node: Arc<Node>) -> InventoryServer {
+        InventoryServer {
+            holder: node.holder.clone(),
+            node: Some(node),
+        }
     }
 }
 
@@ -57,7 +64,11 @@ impl InventoryService for InventoryServer {
         let holder = self.holder.clone();
         let reading = tokio::task::spawn_blocking(move || holder.inventory());
         let read = reading.await.map_err(|_| stopping())?;
-        let read = read.map_err(|error| store_failure(&error))?;
+        let mut read = read.map_err(|error| store_failure(&error))?;
+        if let Some(node) = &self.node {
+            let reports: BTreeMap<_, _> = node.host.reports().await.into_iter().collect();
+            read.leave_out_deleted(|shard| Some(reports.get(&shard)?.position));
+        }
         let mut rest = Bytes::from(message::encode(&read));
         let mut parts = Vec::new();
         while !rest.is_empty() {
@@ -109,7 +120,7 @@ async fn serve(port: Listener, connections_max: usize, holder: Holder, stop: Sto
         () = tokio::time::sleep(PATIENCE) => {}
         () = stop.wait() => return,
     }
-    let routes = Routes::new(Served::new(InventoryServer::new(holder)));
+    let routes = Routes::new(Served::new(InventoryServer { holder, node: None }));
     let served = listening::serve(listening::server(), routes, port, connections_max, stop);
     if let Err(error) = served.await {
         tracing::warn!(%error, "the inventory is not served any more");
