@@ -91,7 +91,7 @@ impl Leader {
             .or_else(|| self.finish_leaving(turn, shard, row))
             .or_else(|| remove_lost(turn, row))
             .or_else(|| self.give_up_damaged(turn, shard, row))
-            .or_else(|| self.drop_lost_witness(turn, row))
+            .or_else(|| self.drop_lost_witness(turn, shard, row))
             .or_else(|| self.fill(turn, shard, row))
             .or_else(|| self.shed(turn, shard, row))
             .map(|op| release_witness(row, op))
@@ -99,13 +99,14 @@ impl Leader {
 
     /// A witness whose node is down keeps the primary from that lease. While none is heard all stay: whichever comes back
     /// first can then say that the lease is over. That another one is not down yet is not enough: it may have failed a moment later, or
-    /// before this leader was elected.
-    fn drop_lost_witness(&self, turn: &Turn, row: &ShardRow) -> Option<RowOp> {
+    /// before this leader was elected. Nor is it that its node is heard: a copy that cannot be opened tells nothing, and promises nothing.
+    fn drop_lost_witness(&self, turn: &Turn, shard: ShardId, row: &ShardRow) -> Option<RowOp> {
         let lost = |copy: &&CopyId| {
             let copy_state = self.copy_state(turn, row, **copy);
             matches!(copy_state, CopyState::Away | CopyState::Gone)
         };
-        let stays = |copy: &CopyId| !lost(&copy) && self.is_heard(turn, *copy);
+        let is_open = |copy: &CopyId| self.nodes.report(shard, *copy).is_some();
+        let stays = |copy: &CopyId| !lost(&copy) && self.is_heard(turn, *copy) && is_open(copy);
         let others = row.witnesses.iter().any(stays);
         let copy = *row.witnesses.iter().find(lost).filter(|_| others)?;
         Some(RowOp::DropWitness { copy })

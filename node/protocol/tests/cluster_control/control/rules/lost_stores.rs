@@ -9,6 +9,10 @@ impl LeaderHarness {
         let primaries = [harness.primary(S1), harness.primary(S2)];
         let cut_off = (1..=3).find(|n| !primaries.contains(n)).unwrap();
         let others: Vec<u64> = (1..=3).filter(|n| *n != cut_off).collect();
+        for n in &others {
+            harness.report(*n, S1, Epoch(1), Epoch(1), 0);
+            harness.report(*n, S2, Epoch(1), Epoch(1), 0);
+        }
         harness.pass(2_000, &others);
         let node = harness.tables.node(NodeId(cut_off)).unwrap();
         assert_eq!(node.state, NodeState::Down);

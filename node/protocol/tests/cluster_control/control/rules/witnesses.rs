@@ -19,6 +19,7 @@ fn a_witness_that_is_down_stays_while_the_other_one_is_suspected() {
     let mut harness = LeaderHarness::new();
     let (primary, others) = (harness.primary(S1), harness.others(S1));
     let (first, second) = (others[0], others[1]);
+    harness.report(second, S1, Epoch(1), Epoch(1), 0);
     harness.pass(300, &[primary, second]);
     harness.pass(800, &[primary]);
     assert_eq!(harness.state(first), NodeState::Down);
@@ -47,4 +48,22 @@ fn a_witness_that_is_down_stays_until_a_new_leader_has_heard_the_other_one() {
 
     harness.report(unheard, S1, Epoch(1), Epoch(1), 0);
     assert_eq!(harness.witnesses(), BTreeSet::from([unheard]));
+}
+
+/// A copy that cannot be opened tells nothing, and promises nothing.
+#[test]
+fn a_witness_that_is_down_stays_beside_one_whose_node_does_not_tell_of_its_copy() {
+    let mut harness = LeaderHarness::new();
+    let (primary, others) = (harness.primary(S1), harness.others(S1));
+    let (away, unopened) = (others[0], others[1]);
+    harness.pass(1_500, &[primary, unopened]);
+    assert_eq!(harness.state(away), NodeState::Down);
+
+    harness.pass(3_000, &[away, unopened]);
+    let (from, epoch) = (harness.process(unopened), Epoch(2));
+    let seals = vec![(Claim { shard: S1, epoch }, SealOutcome::NoCopy)];
+    harness.step(Input::SealAnswer(SealAnswer { from, seals }));
+    harness.seal(away, S1, LogPosition::new(1, 5));
+    harness.pass(500, &[away, unopened]);
+    assert_eq!(harness.primary(S1), away);
 }
