@@ -50,6 +50,9 @@ impl Running {
             Step::End => Stage::Written,
             _ => leaving.stage(),
         };
+        if stage == Stage::Written {
+            self.control.fall_silent();
+        }
         let (own, nodes) = (platform.node, platform.env.world.cluster.nodes);
         for host in (0..nodes).filter(|host| *host != own) {
             platform.send(Endpoint::Node(host), Packet::Stops(stage));

@@ -15,7 +15,8 @@
 //!    the other secondaries; for all of it once the node is at step 2.
 //! 2. If none goes on, or nobody takes them for 2.5 s, it writes no more: no lease of its own counts from then on. It goes on sending its
 //!    log, until every secondary has everything on its disk, also one that is only about to subscribe. Who gets no further for ten
-//!    intervals is not waited for. Then it says *written*.
+//!    intervals is not waited for. Then it says *written*. Only then its heartbeats end: in a failover it and its secondaries would be
+//!    sealed, and these would get nothing more.
 //! 3. Without primaries it stays for a second, or until no other node goes on. Up to then it may be handed a shard. Then it writes no more,
 //!    either, and says *written*. It stays a copy while another node stops and may still write. All this ends after four fifths of
 //!    `shutdown_timeout_ms`.

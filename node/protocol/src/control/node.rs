@@ -99,6 +99,8 @@ pub struct NodeControl {
     told: [BTreeSet<ClientId>; 2],
     told_since: Instant,
     retired: bool,
+    /// It sends no heartbeat any more.
+    silent: bool,
     /// Its disk refused a write for good: it only answers reads of its copies, and says so.
     store_failed: bool,
     /// What a leader last said that it grants; beacons ask for as much.
@@ -148,6 +150,7 @@ impl NodeControl {
             told: Default::default(),
             told_since: Instant::ZERO,
             retired: false,
+            silent: false,
             store_failed: false,
             lease: None,
             progress_until: Instant::ZERO,
@@ -190,9 +193,14 @@ impl NodeControl {
         !self.is_retired() && self.leases.holds(shard, epoch, now)
     }
 
-    /// The process ends: it acts as primary no more, whatever the tables say, and sends no heartbeat.
+    /// The process ends: it acts as primary no more, whatever the tables say.
     pub fn retire(&mut self) {
         self.retired = true;
+    }
+
+    /// The process has nothing more for its copies: it sends no heartbeat, so that others may take over.
+    pub fn fall_silent(&mut self) {
+        self.silent = true;
     }
 
     /// The process goes by the tables of that revision. `urgent`: somebody may wait for it.
@@ -329,7 +337,7 @@ impl NodeControl {
         wall_ms: u64,
         progress: bool,
     ) -> Option<(NodeId, HeartbeatRequest)> {
-        if now < self.due() || self.retired || !(progress || self.store_failed) {
+        if now < self.due() || self.silent || !(progress || self.store_failed) {
             return None;
         }
         self.turn_from_silent_manager(now);

@@ -4,7 +4,7 @@ use super::node::Node;
 use std::time::Duration;
 use tokio::time::timeout;
 use understudy_ports::clock;
-use understudy_protocol::control::leaving::{Leaving, Seen, Step};
+use understudy_protocol::control::leaving::{Leaving, Seen, Stage, Step};
 use understudy_protocol::control::message::Condition;
 use understudy_protocol::tables::NodeState;
 use understudy_protocol::time::Duration as Length;
@@ -52,6 +52,9 @@ fn look(node: &Node, leaving: &mut Leaving, lacking: usize) -> Step {
     });
     if step == Step::WriteNoMore {
         control.retire();
+    }
+    if step == Step::End || leaving.stage() == Stage::Written {
+        control.fall_silent();
     }
     step
 }

@@ -155,7 +155,7 @@ fn a_process_whose_store_failed_acts_no_more_and_says_so_without_progress() {
     let (_, third) = node.next_heartbeat(at(1_200), 0, false).expect("due");
     assert_eq!(third.condition, Condition::StoreFailed);
     assert!(!node.holds(SHARD, EPOCH, at(1_040)));
-    node.retire();
+    node.fall_silent();
     assert!(node.next_heartbeat(at(2_000), 0, true).is_none());
 }
 

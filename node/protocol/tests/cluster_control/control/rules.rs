@@ -25,6 +25,7 @@ mod old_copies;
 mod placement;
 mod recovered_sites;
 mod standstill;
+mod stopping;
 mod witnesses;
 
 pub(super) const S1: ShardId = ShardId(1);
