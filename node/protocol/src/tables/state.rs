@@ -75,6 +75,12 @@ impl Tables {
         (node.store == copy.store).then(|| node.process())
     }
 
+    /// Whether that process, or a later one of its store, is the node's.
+    pub fn has_registered(&self, process: ProcessId) -> bool {
+        self.process_of(process.copy())
+            .is_some_and(|known| known.incarnation >= process.incarnation)
+    }
+
     /// Whether that process has certainly ended (exit report, or a later process of the same store).
     pub fn has_ended(&self, process: ProcessId) -> bool {
         self.node(process.node)

@@ -3,6 +3,9 @@
 //! A stream that breaks, or whose manager lacks what the leader has, is begun again at the next manager, after the last revision
 //! that arrived. When none of them answers, or none leads, the other nodes are asked for the managers: all may have been replaced
 //! while this node was away.
+//!
+//! Tables from before this process' registration are not taken. An earlier process went by newer ones, and what it deleted or promised
+//! would not fit their rows.
 
 use super::manager_client::TablesUpdate;
 use super::node::Node;
@@ -51,6 +54,10 @@ pub(super) async fn run(node: Arc<Node>) {
                     }
                 };
                 match next {
+                    Ok(Some(TablesUpdate::Tables(tables))) if !tables.has_registered(node.me) => {
+                        tracing::debug!(address, "a manager is behind this process' registration");
+                        break;
+                    }
                     Ok(Some(followed)) => {
                         (complete, silent) = (true, 0);
                         take(&node, followed);

@@ -21,6 +21,24 @@ fn a_late_registration_of_an_ended_process_does_not_end_the_living_one() {
     assert_eq!(harness.tables.process_of(living.copy()), Some(living));
 }
 
+/// A manager that is cut off still tells its tables, and a node that starts must not go by them.
+#[test]
+fn tables_from_before_a_registration_are_told_from_later_ones() {
+    let mut harness = TablesHarness::default();
+    let empty = harness.tables.clone();
+    let first = harness.register("n", 1, "first").unwrap();
+    let behind = harness.tables.clone();
+    let revision = Some(behind.node(first.node).unwrap().revision);
+    let second = Registration {
+        revision,
+        ..registration("n", 1, "second")
+    };
+    harness.run(Command::RegisterNode(second)).unwrap();
+    let second = harness.tables.process_of(first.copy()).unwrap();
+    assert!(!empty.has_registered(first) && !behind.has_registered(second));
+    assert!(harness.tables.has_registered(first) && harness.tables.has_registered(second));
+}
+
 #[test]
 fn whoever_takes_a_place_names_the_row_as_it_is_now() {
     let mut harness = TablesHarness::default();
