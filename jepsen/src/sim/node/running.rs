@@ -335,6 +335,7 @@ impl Running {
             self.rows.insert(shard, row);
             self.step(shard, Input::Assignment(assignment), platform);
         }
+        self.control.follow(revision, false);
     }
 
     /// False: there is no copy of the shard.

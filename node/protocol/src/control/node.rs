@@ -45,7 +45,7 @@ struct SentHeartbeat {
 /// What the driver does after an answer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HeartbeatFollowUp {
-    /// Copies that may be deleted, each only while no newer row than that revision is known for the shard.
+    /// Copies that may be deleted by tables that this process has followed, each only while no newer row than that revision is known.
     pub deletable: Vec<(ShardId, Revision)>,
     /// The leader's tables; a node that knows less fetches.
     pub tables_revision: Option<Revision>,
@@ -546,8 +546,12 @@ impl NodeControl {
         self.urgent |= taken.claim_list_wanted && !self.list_wanted;
         self.list_wanted = taken.claim_list_wanted;
         self.acknowledge(&sent.reports, taken.term, taken.full_report_wanted);
+        // The word comes again with every answer. Obeyed ahead of the tables, it would leave a copy empty that an older row names, and a
+        // recovery may find no newer row than that.
+        let mut deletable = taken.deletable;
+        deletable.retain(|(_, revision)| *revision <= self.follows);
         HeartbeatFollowUp {
-            deletable: taken.deletable,
+            deletable,
             tables_revision: Some(taken.tables_revision),
             store_lost: Some(taken.store_lost),
             registration_floor_ms: taken.registration_floor_ms,

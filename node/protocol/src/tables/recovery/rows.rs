@@ -21,9 +21,9 @@
 //! as a complete copy. Such a copy keeps the role that it has, as in every failover. But in an in_sync shard it may have entered the set
 //! since. If it has more than all others it is chosen as a person would choose it: it is promoted only if it still has as much.
 //!
-//! The word to delete a copy comes with a heartbeat, and may be ahead of the row in all tables that are left. So a secondary that has
-//! nothing joins anew, also beside a primary that runs, and a candidate that has nothing does not count as one that answered.
-//! A process tells a copy as empty from the moment in which it takes that word (`held`).
+//! A node that has restarted since it deleted a copy no longer knows the row that left the copy out, and no other tables need have it.
+//! So a secondary that has nothing joins anew, also beside a primary that runs, and a candidate that has nothing does not count as one that
+//! answered. A process tells a copy as empty from the moment in which it begins to delete it (`held`).
 
 use super::report::{CopyFound, RecoveryAction, RecoveryReport, ShardFound};
 use super::{HeldCopy, Inventories};

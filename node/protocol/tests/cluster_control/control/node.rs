@@ -129,6 +129,22 @@ fn overtaken_and_repeated_answers_and_former_leaders_have_no_effect() {
 }
 
 #[test]
+fn a_copy_is_deleted_only_by_tables_that_the_node_has_followed() {
+    let mut node = node();
+    let mut deletes = |ms, follows| {
+        node.follow(Revision(follows), false);
+        let (to, request) = beat(&mut node, ms);
+        let mut answer = answer(&request, 1, all(&[]));
+        if let HeartbeatOutcome::Taken(taken) = &mut answer.outcome {
+            taken.deletable = vec![(SHARD, Revision(7))];
+        }
+        node.on_answer(at(ms + 10), to, answer).deletable
+    };
+    assert_eq!(deletes(1_000, 6), vec![]);
+    assert_eq!(deletes(2_000, 7), vec![(SHARD, Revision(7))]);
+}
+
+#[test]
 fn without_progress_no_heartbeat_is_sent() {
     let mut node = node();
     assert!(node.next_heartbeat(at(1_000), 0, false).is_none());

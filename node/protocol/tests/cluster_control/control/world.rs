@@ -663,6 +663,8 @@ impl World {
                 };
                 if node.up && !node.cut {
                     let now = self.local(&node);
+                    let tables = &self.managers[manager].tables;
+                    node.control.follow(tables.revision(), false);
                     let answered = node.control.on_answer(now, NodeId(manager as u64), answer);
                     self.delete(&mut node, answered.deletable);
                 }
