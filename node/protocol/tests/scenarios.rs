@@ -186,6 +186,7 @@ stories! {
     two_old_primaries_with_different_tails
     without_a_lease_a_primary_answers_nothing
     witnesses_carry_a_primary_without_managers
+    witnesses_that_fail_together_both_stay
     a_witness_waits_out_its_grace
     a_primary_without_a_lease_is_left
     a_shard_that_rests_pulses_rarely

@@ -3,6 +3,9 @@
 //! A primary has this lease while every copy of the witness set in the newest row that it has seen, and every copy that it
 //! asked to add, answered a beacon: from when the beacon was sent, less the drift allowance. Beacons are the pulses of a primary,
 //! and the answers the acknowledgements of its copies.
+//!
+//! A silent witness goes only beside one that answers. That another one has not been silent for as long is not enough: both may have
+//! failed, and if the primary fails, too, whichever comes back first is to say that the lease is over.
 
 use super::asking::Asking;
 use super::tracker::Tracker;
@@ -17,6 +20,8 @@ use understudy_proto::{CopyId, Revision};
 
 /// A witness that left so many beacons unanswered, one an interval, is asked to be dropped.
 const UNANSWERED_MAX: u32 = 10;
+/// One that left no more than so many unanswered counts as one that answers.
+const UNANSWERED_FEW: u32 = 3;
 
 /// What a primary knows of its witnesses beyond the row.
 #[derive(Debug)]
@@ -28,6 +33,8 @@ pub struct Witnesses {
     next_count: Instant,
     /// Asked to be added.
     adding: Asking,
+    /// Asked to be dropped, upon this row.
+    dropping: BTreeSet<CopyId>,
     /// The last witness was asked to be dropped at that revision: until a newer row answers there is no lease from it.
     given_up: Option<Revision>,
 }
@@ -39,6 +46,7 @@ impl Witnesses {
             unanswered: BTreeMap::new(),
             next_count: now,
             adding: Asking::default(),
+            dropping: BTreeSet::new(),
             given_up: None,
         }
     }
@@ -79,6 +87,7 @@ impl Witnesses {
     pub fn on_row(&mut self, row: &Assignment) {
         let (set, revision) = (&row.witnesses, row.revision);
         self.adding.on_row(set, revision);
+        self.dropping.clear();
         let last_joins = set.len() == 1 && !set.iter().any(|copy| row.secondaries.contains(copy));
         let asked = self.given_up.filter(|asked| *asked >= revision);
         self.given_up = asked.or(last_joins.then_some(revision));
@@ -100,20 +109,24 @@ impl Witnesses {
         if sent {
             self.count(set, interval, now);
         }
-        let answers = set.iter().any(|copy| !self.is_silent(*copy));
+        let answers = set.iter().any(|copy| self.missed(*copy) <= UNANSWERED_FEW);
         for copy in set.iter().copied() {
             let last = set.len() == 1;
             let joins = !row.secondaries.contains(&copy);
             if last && joins {
                 self.given_up = Some(revision);
             }
-            let silent = answers && self.is_silent(copy);
+            let silent = answers && self.missed(copy) > UNANSWERED_MAX;
+            let ask = Ask::DropWitness {
+                epoch,
+                revision,
+                copy,
+            };
             if joins || silent {
-                out.push(Effect::Ask(Ask::DropWitness {
-                    epoch,
-                    revision,
-                    copy,
-                }));
+                self.dropping.insert(copy);
+                out.push(Effect::Ask(ask));
+            } else {
+                out.extend(self.dropping.take(&copy).map(|_| Effect::Unask(ask)));
             }
         }
         let answers = &self.answers;
@@ -144,9 +157,9 @@ impl Witnesses {
         }
     }
 
-    fn is_silent(&self, copy: CopyId) -> bool {
-        let unanswered = self.unanswered.get(&copy);
-        unanswered.is_some_and(|count| *count > UNANSWERED_MAX)
+    /// Beacons since its last answer. Time would not do: a shard that rests sends few.
+    fn missed(&self, copy: CopyId) -> u32 {
+        self.unanswered.get(&copy).copied().unwrap_or(0)
     }
 }
 
