@@ -251,6 +251,13 @@ impl NodeControl {
         self.condition = condition;
     }
 
+    /// The disk filled up, or has room again. A process that stops goes on saying that.
+    pub fn set_store_condition(&mut self, condition: Condition) {
+        if self.condition != Condition::Stopping {
+            self.set_condition(condition);
+        }
+    }
+
     /// The managers are others now. Whoever is asked goes on being asked, if it is still one of them.
     pub fn set_managers(&mut self, managers: Vec<NodeId>) {
         assert!(!managers.is_empty(), "{} knows no manager", self.process);

@@ -175,6 +175,17 @@ fn a_process_whose_store_failed_acts_no_more_and_says_so_without_progress() {
     assert!(node.next_heartbeat(at(2_000), 0, true).is_none());
 }
 
+/// Else the leader would stop moving its primaries away, and hand it others.
+#[test]
+fn a_process_that_stops_says_so_whatever_becomes_of_its_disk() {
+    let mut node = node();
+    node.set_store_condition(Condition::StoreUnwell);
+    assert_eq!(beat(&mut node, 1_000).1.condition, Condition::StoreUnwell);
+    node.set_condition(Condition::Stopping);
+    node.set_store_condition(Condition::Serving);
+    assert_eq!(beat(&mut node, 1_100).1.condition, Condition::Stopping);
+}
+
 #[test]
 fn a_silent_manager_is_left_after_an_interval_and_the_leader_is_kept() {
     let mut node = node();

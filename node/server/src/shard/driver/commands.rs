@@ -228,8 +228,10 @@ impl Driver {
             StoreReport::State(state) => {
                 let mut control = lock(&self.environment.control);
                 match &state {
-                    State::Writing => control.set_condition(condition(&self.environment.database)),
-                    State::Full => control.set_condition(control::Condition::StoreUnwell),
+                    State::Writing => {
+                        control.set_store_condition(condition(&self.environment.database))
+                    }
+                    State::Full => control.set_store_condition(control::Condition::StoreUnwell),
                     State::Failed(failure) => {
                         if control.fail_store() {
                             tracing::error!(%failure, "the store takes no writes any more: until its restart this node is no primary, and only answers reads");
