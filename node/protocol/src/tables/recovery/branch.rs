@@ -4,13 +4,16 @@
 //! that never counted, and the next leader gave their revisions to other changes. So a revision that is as high does not show that the
 //! folder has what the node has. What a node followed was agreed on. If it has a change that the folder does not, the two have parted,
 //! nothing that the folder has beyond that point was agreed on, and the node's tables are the newer ones.
+//!
+//! Such entries may have given ids of shards, which the next leader gave again later than the node knows. These would pass for deleted, and
+//! the copies of missing stores would go. So where a store is missing, the folder's shards above all that the node knows count as unknown.
 
 use super::KnownTables;
 use crate::tables::sessions::SessionState;
 use crate::tables::state::Tables;
 use crate::tables::watch::Changed;
 use std::collections::BTreeSet;
-use understudy_proto::ids::{ClientId, Revision};
+use understudy_proto::ids::{ClientId, Revision, ShardId};
 
 impl Tables {
     pub(super) fn is_older_than(&self, known: &KnownTables) -> bool {
@@ -18,6 +21,15 @@ impl Tables {
         // A recovery by an earlier version has no number, but it keeps no change of the time before.
         let is_near = known.recovery == own.recovery && self.changes_after(known.revision).is_ok();
         known.version() > own || (is_near && self.parts_from(known))
+    }
+
+    /// Stores are missing, and these tables may have been taken over from a node, in place of the `folder`'s.
+    pub(super) fn doubt_last_shards(&mut self, folder: &Tables) {
+        let last = |tables: &Tables| tables.shards().keys().next_back().copied();
+        let named = last(self).unwrap_or(ShardId::ZERO);
+        if let Some(given) = last(folder).filter(|given| *given > named) {
+            self.naming.unknown.push((named.next(), given));
+        }
     }
 
     /// Of nodes and namespaces only what every version keeps is compared.

@@ -169,6 +169,7 @@ pub fn recover(
     report.new_revision = tables.revision;
     if !found.all {
         tables.note_unremembered(remembered, now_ms);
+        tables.doubt_last_shards(&folder);
     }
     tables.recover_rows(&found, &mut report);
     tables.reserve_ids(&found, &mut report);

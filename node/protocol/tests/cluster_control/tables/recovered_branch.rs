@@ -89,3 +89,18 @@ fn a_namespace_that_was_deleted_under_the_next_leader_does_not_come_back() {
     let tables = recovered(folder, &harness.tables, shard, &nodes);
     assert!(tables.shard_is_deleted(old));
 }
+
+/// The deposed leader had logged a new namespace, and the next one made it when the command was repeated. n3 was cut off by then. Only n1
+/// and n2 have it, and they are missing at the recovery.
+#[test]
+fn a_shard_whose_id_only_the_deposed_leader_is_known_to_have_given_is_not_deleted() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+    let agreed = harness.tables.clone();
+    create(&mut harness, "later", ReplicationMode::InSync);
+    let folder = std::mem::replace(&mut harness.tables, agreed);
+    harness.register("n1", 1, "b").unwrap();
+    let found = [runs(nodes[2], shard, (1, 9), &harness.tables)];
+    let later = create(&mut harness, "later", ReplicationMode::InSync);
+    let tables = recover(folder, &found, MANAGERS, NOW).unwrap().tables;
+    assert!(!tables.shard_is_deleted(later), "its copies would go");
+}
