@@ -6,6 +6,9 @@
 //!
 //! A store that is missing tells of that when it registers, which is before any of its copies can be promoted. So the tables keep which
 //! revisions nobody remembered, and the sessions end then. A node has that change before it has the row of the promotion.
+//!
+//! Only what a node followed counts as remembered. The folder's later revisions may be those of a deposed leader, and the next leader may
+//! have ended a session at one of them (`branch`).
 
 use super::{Inventory, KnownTables};
 use crate::tables::sessions::{Session, SessionState, Unremembered};
@@ -43,15 +46,25 @@ impl Tables {
         *floor = known.registration_floor_ms.max(*floor);
     }
 
-    /// These tables are the newest that anybody remembers, and still have their revision.
-    pub(super) fn end_forgotten_sessions(&mut self, inventories: &[Inventory], now_ms: u64) {
-        if inventories.iter().all(|it| it.forgot_by <= self.revision) {
-            return;
+    /// These tables are the newest that anybody remembers, and still have their revision. Gives the revision up to which they have every
+    /// end of a session.
+    pub(super) fn end_forgotten_sessions(&mut self, found: &[Inventory], now_ms: u64) -> Revision {
+        let followed = found.iter().filter_map(|it| it.tables.as_ref());
+        let agreed = followed.map(KnownTables::version).max().unwrap_or_default();
+        let agreed = agreed.revision.min(self.revision);
+        let forgot_by = found
+            .iter()
+            .map(|it| it.forgot_by)
+            .max()
+            .unwrap_or_default();
+        if forgot_by <= agreed {
+            return agreed;
         }
         for row in self.sessions.rows.values_mut() {
             row.state = SessionState::Closed;
         }
         self.sessions.floor_ms = self.sessions.floor_ms.max(now_ms);
+        forgot_by
     }
 
     /// Stores are missing, and these tables have their new revision. Managers of earlier versions would not keep it.

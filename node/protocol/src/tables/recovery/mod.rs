@@ -163,9 +163,8 @@ pub fn recover(
     found.recovery = tables.next_recovery(inventories, now_ms);
     tables.take_in_nodes(&mut found, &mut report);
     tables.take_stores_back(&found, folder.revision);
-    tables.end_forgotten_sessions(inventories, now_ms);
-    let remembered = tables.newest_revision(inventories);
-    tables.revision = found.revision_after(remembered);
+    let remembered = tables.end_forgotten_sessions(inventories, now_ms);
+    tables.revision = found.revision_after(tables.newest_revision(inventories));
     report.new_revision = tables.revision;
     if !found.all {
         tables.note_unremembered(remembered, now_ms);

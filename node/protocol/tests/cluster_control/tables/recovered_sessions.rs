@@ -124,3 +124,42 @@ fn the_newest_tables_count_though_only_a_removed_node_has_them() {
     assert!(harness.tables.shard(made).is_some());
     assert_eq!(harness.tables.node(node).unwrap().state, NodeState::Removed);
 }
+
+/// The leader is cut off with n3, and logs that n1 and n2 are down. These go on with the next leader, under which a session ends at one of
+/// the same revisions. Gives the deposed leader's tables, what the nodes knew before, the client and that revision.
+fn ended_under_the_next_leader() -> (TablesHarness, Vec<Inventory>, ClientId, Revision) {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+    harness.clock(NOW - 10_000).unwrap();
+    let client = ClientId::from_parts(NOW - 9_000, 1);
+    assert!(is_accepted(&mut harness, client));
+    let agreed = harness.tables.clone();
+    let found = nodes.iter().map(|node| Inventory {
+        tables: Some(known(&agreed)),
+        ..holds(*node, shard, (1, 9))
+    });
+    let found = found.collect();
+    harness.run(Command::CloseSession { client }).unwrap();
+    let forgot_by = harness.tables.revision();
+    harness.tables = agreed;
+    harness.is_down(nodes[0].node);
+    harness.is_down(nodes[1].node);
+    (harness, found, client, forgot_by)
+}
+
+#[test]
+fn a_revision_that_only_a_deposed_leader_has_does_not_hide_what_a_missing_store_forgot() {
+    let (mut harness, found, client, forgot_by) = ended_under_the_next_leader();
+    harness.tables = recovered(&harness, &found[2..]).tables;
+    assert!(is_accepted(&mut harness, client));
+    starts(&mut harness, 1, "b", forgot_by);
+    assert!(!is_accepted(&mut harness, client), "it would run twice");
+}
+
+/// n1 and n2 lost their power before they had kept the newest tables.
+#[test]
+fn a_revision_that_only_a_deposed_leader_has_does_not_hide_what_a_store_that_answers_forgot() {
+    let (mut harness, mut found, client, forgot_by) = ended_under_the_next_leader();
+    found[0].forgot_by = forgot_by;
+    harness.tables = recovered(&harness, &found).tables;
+    assert!(!is_accepted(&mut harness, client), "it would run twice");
+}
