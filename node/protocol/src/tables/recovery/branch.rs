@@ -7,8 +7,9 @@
 //!
 //! Such entries may have given ids of shards, which the next leader gave again later than the node knows. These would pass for deleted, and
 //! the copies of missing stores would go. So where a store is missing, the folder's shards above all that the node knows count as unknown.
+//! So they do where a node has a copy of one that its own tables do not show: it restarted before it had kept them.
 
-use super::KnownTables;
+use super::{Inventories, Inventory, KnownTables};
 use crate::tables::sessions::SessionState;
 use crate::tables::state::Tables;
 use crate::tables::watch::Changed;
@@ -23,11 +24,20 @@ impl Tables {
         known.version() > own || (is_near && self.parts_from(known))
     }
 
-    /// Stores are missing, and these tables may have been taken over from a node, in place of the `folder`'s.
-    pub(super) fn doubt_last_shards(&mut self, folder: &Tables) {
+    /// These tables may have been taken over from a node, in place of the `folder`'s.
+    pub(super) fn doubt_last_shards(&mut self, folder: &Tables, found: &Inventories) {
         let last = |tables: &Tables| tables.shards().keys().next_back().copied();
         let named = last(self).unwrap_or(ShardId::ZERO);
-        if let Some(given) = last(folder).filter(|given| *given > named) {
+        let Some(given) = last(folder).filter(|given| *given > named) else {
+            return;
+        };
+        let has_later_copy = |store: &&Inventory| {
+            let rows = store.tables.iter().flat_map(|known| &known.shards);
+            let shown = rows.map(|(shard, _)| *shard).fold(named, ShardId::max);
+            let mut held = store.copies.iter().filter(|held| held.present);
+            held.any(|held| shown < held.shard && held.shard <= given)
+        };
+        if !found.all || found.stores.values().any(has_later_copy) {
             self.naming.unknown.push((named.next(), given));
         }
     }

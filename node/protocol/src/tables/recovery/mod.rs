@@ -168,8 +168,8 @@ pub fn recover(
     report.new_revision = tables.revision;
     if !found.all {
         tables.note_unremembered(remembered, now_ms);
-        tables.doubt_last_shards(&folder);
     }
+    tables.doubt_last_shards(&folder, &found);
     tables.recover_rows(&found, &mut report);
     tables.reserve_ids(&found, &mut report);
     tables.raise_floor(inventories);

@@ -1,7 +1,7 @@
 //! A recovery from the folder of a leader that was deposed: its log ends with entries that never counted, and the others went on.
 
 use super::TablesHarness;
-use super::recovery::{MANAGERS, NOW, create, place, placed, runs};
+use super::recovery::{MANAGERS, NOW, create, holds, known, place, placed, runs};
 use understudy_proto::ids::*;
 use understudy_protocol::tables::recovery::*;
 use understudy_protocol::tables::*;
@@ -103,4 +103,41 @@ fn a_shard_whose_id_only_the_deposed_leader_is_known_to_have_given_is_not_delete
     let later = create(&mut harness, "later", ReplicationMode::InSync);
     let tables = recover(folder, &found, MANAGERS, NOW).unwrap().tables;
     assert!(!tables.shard_is_deleted(later), "its copies would go");
+}
+
+/// The same, but all nodes answer. They lost their power before one had kept the tables with the namespace.
+#[test]
+fn copies_of_a_shard_whose_id_only_the_deposed_leader_is_known_to_have_given_stay() {
+    let (mut harness, _, nodes) = placed(ReplicationMode::Lazy);
+    let agreed = harness.tables.clone();
+    create(&mut harness, "later", ReplicationMode::InSync);
+    let folder = std::mem::replace(&mut harness.tables, agreed);
+    harness.register("n1", 1, "b").unwrap();
+    let kept = known(&harness.tables);
+    let later = create(&mut harness, "later", ReplicationMode::InSync);
+    let found = nodes.iter().map(|node| Inventory {
+        tables: Some(kept.clone()),
+        ..holds(*node, later, (1, 9))
+    });
+    let found: Vec<_> = found.collect();
+    let Recovered { tables, report } = recover(folder, &found, MANAGERS, NOW).unwrap();
+    assert!(!tables.shard_is_deleted(later), "its copies would go");
+    assert_eq!(report.unknown[0].shard, later);
+}
+
+#[test]
+fn the_copy_of_a_node_that_missed_a_deletion_goes() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+    let old = create(&mut harness, "old", ReplicationMode::Lazy);
+    place(&mut harness, old, &nodes);
+    let folder = harness.tables.clone();
+    let name = "old".to_string();
+    harness.run(Command::DeleteNamespace { name }).unwrap();
+    let found = [
+        runs(nodes[0], shard, (1, 9), &harness.tables),
+        runs(nodes[1], shard, (1, 9), &harness.tables),
+        runs(nodes[2], old, (1, 9), &folder),
+    ];
+    let tables = recover(folder, &found, MANAGERS, NOW).unwrap().tables;
+    assert!(tables.shard_is_deleted(old));
 }
