@@ -59,8 +59,9 @@ impl Tables {
                 |it: &Changed| matches!(it, Changed::Node(it) if (it.process(), it.state) == same);
             self.lacks(node.revision, is_it)
         }) || namespaces.any(|namespace| {
+            let same = (namespace.id, &namespace.name);
             let is_it =
-                |it: &Changed| matches!(it, Changed::Namespace(it) if it.id == namespace.id);
+                |it: &Changed| matches!(it, Changed::Namespace(it) if (it.id, &it.name) == same);
             self.lacks(namespace.revision, is_it)
         }) || sessions.any(|(client, open)| !open && self.lacks_end(*client))
             || self.lacks_deletion(known)

@@ -141,3 +141,20 @@ fn the_copy_of_a_node_that_missed_a_deletion_goes() {
     let tables = recover(folder, &found, MANAGERS, NOW).unwrap().tables;
     assert!(tables.shard_is_deleted(old));
 }
+
+/// Each leader gave the same ids at the same revision. n3 was cut off before the shard was placed.
+#[test]
+fn a_namespace_of_the_deposed_leader_does_not_get_the_shards_of_another() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+    let agreed = harness.tables.clone();
+    create(&mut harness, "never", ReplicationMode::Lazy);
+    let folder = std::mem::replace(&mut harness.tables, agreed);
+    let made = create(&mut harness, "made", ReplicationMode::Lazy);
+    let found = [runs(nodes[2], shard, (1, 9), &harness.tables)];
+    let tables = recover(folder, &found, MANAGERS, NOW).unwrap().tables;
+    let first_shard = |name| tables.namespace_by_name(name).map(|it| it.first_shard);
+    assert_eq!(
+        (first_shard("made"), first_shard("never")),
+        (Some(made), None)
+    );
+}
