@@ -23,7 +23,8 @@
 //!
 //! A node that has restarted since it deleted a copy no longer knows the row that left the copy out, and no other tables need have it.
 //! So a secondary that has nothing joins anew, also beside a primary that runs, and a candidate that has nothing does not count as one that
-//! answered. A process tells a copy as empty from the moment in which it begins to delete it (`held`).
+//! answered. Only in a lazy shard of which nobody has anything does it stay a secondary: the shard may be new, and a cut lists the missing
+//! stores. A process tells a copy as empty from the moment in which it begins to delete it (`held`).
 
 use super::report::{CopyFound, RecoveryAction, RecoveryReport, ShardFound};
 use super::{HeldCopy, Inventories};
