@@ -175,9 +175,10 @@ async fn what_a_copy_has_otherwise_is_found_and_mended() {
     let (status, found) =
         until_found(&cluster, |shard| shard["primary_differs"] != json!([])).await;
     assert_eq!(status, 1, "{found:#}");
-    // It may give the shard away before the next page is compared.
+    // It may give the shard away before the next page is compared. And a copy that is too late for a page outvotes nobody there.
     let differs = &found["shards"][0]["primary_differs"];
-    assert_eq!(differs[0], json!(key(17)), "{found:#}");
+    let altered = [json!(key(17)), json!(key(1_500))];
+    assert!(altered.contains(&differs[0]), "{found:#}");
     until_whole(&cluster).await;
     assert_ne!(primary(&client).await, node);
     let read = client.namespace(NAMESPACE).get(key(17)).await.unwrap();
