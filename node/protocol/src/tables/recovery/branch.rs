@@ -64,6 +64,7 @@ impl Tables {
                 |it: &Changed| matches!(it, Changed::Namespace(it) if (it.id, &it.name) == same);
             self.lacks(namespace.revision, is_it)
         }) || sessions.any(|(client, open)| !open && self.lacks_end(*client))
+            || self.lacks_forgotten_end(known)
             || self.lacks_deletion(known)
             || settings.is_some_and(|it| it.revision > self.settings.revision)
             || access.is_some_and(|it| it.revision > self.access.revision)
@@ -93,5 +94,14 @@ impl Tables {
             Some(row) => row.state == SessionState::Open,
             None => client.unix_ms() > self.registration_floor_ms(),
         }
+    }
+
+    /// A node forgets an end when its floor has passed the id. But on one branch it has every session that is open since its revision.
+    fn lacks_forgotten_end(&self, known: &KnownTables) -> bool {
+        let kept: BTreeSet<_> = known.sessions.iter().map(|(client, _)| client).collect();
+        self.sessions().iter().any(|(client, row)| {
+            let was_open = row.state == SessionState::Open && row.revision <= known.revision;
+            was_open && client.unix_ms() <= known.registration_floor_ms && !kept.contains(client)
+        })
     }
 }

@@ -83,9 +83,15 @@ impl Tables {
         });
     }
 
-    /// A client that wrote and is not in the tables may have ended since: its id is never registered again.
+    /// A client that wrote and is not in the tables may have ended since: its id is never registered again. Nor is one that a node may
+    /// have forgotten by its floor, which rises without a revision.
     pub(super) fn raise_floor(&mut self, inventories: &[Inventory]) {
-        let newest = inventories.iter().map(|found| found.newest_client_ms).max();
+        let recovery = self.version().recovery;
+        let followed = inventories.iter().filter_map(|found| found.tables.as_ref());
+        let followed = followed.filter(|known| known.recovery == recovery);
+        let floors = followed.map(|known| known.registration_floor_ms);
+        let wrote = inventories.iter().map(|found| found.newest_client_ms);
+        let newest = wrote.chain(floors).max();
         let sessions = &mut self.sessions;
         sessions.floor_ms = sessions.floor_ms.max(newest.unwrap_or_default());
         // Clients whose id is refused make the next one by this clock.

@@ -163,3 +163,39 @@ fn a_revision_that_only_a_deposed_leader_has_does_not_hide_what_a_store_that_ans
     harness.tables = recovered(&harness, &found).tables;
     assert!(!is_accepted(&mut harness, client), "it would run twice");
 }
+
+/// A session ends under the next leader, and the nodes forget it when their floor has passed its id. The deposed leader has given the same
+/// revisions. Gives whether the id is accepted after the recovery.
+fn is_accepted_after_it_was_forgotten(folder_has_it: bool) -> bool {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+    let began = NOW - super::DAY - 10_000;
+    harness.clock(began).unwrap();
+    let client = ClientId::from_parts(began, 1);
+    if folder_has_it {
+        assert!(is_accepted(&mut harness, client));
+    }
+    let agreed = harness.tables.clone();
+    nodes.iter().for_each(|node| harness.is_down(node.node));
+    let folder = std::mem::replace(&mut harness.tables, agreed);
+    assert!(is_accepted(&mut harness, client));
+    harness.run(Command::CloseSession { client }).unwrap();
+    harness.clock(NOW - 5_000).unwrap();
+    assert!(harness.tables.session(client).is_none());
+    let found = nodes.iter().map(|node| Inventory {
+        forgot_by: harness.tables.revision(),
+        ..runs(*node, shard, (1, 9), &harness.tables)
+    });
+    let found: Vec<_> = found.collect();
+    harness.tables = recover(folder, &found, MANAGERS, NOW).unwrap().tables;
+    is_accepted(&mut harness, client)
+}
+
+#[test]
+fn a_session_that_the_nodes_have_forgotten_is_not_open_again_by_a_deposed_leaders_folder() {
+    assert!(!is_accepted_after_it_was_forgotten(true));
+}
+
+#[test]
+fn a_session_that_the_nodes_have_forgotten_is_not_opened_anew_by_a_deposed_leaders_floor() {
+    assert!(!is_accepted_after_it_was_forgotten(false));
+}
