@@ -66,6 +66,7 @@ impl Tables {
         }) || sessions.any(|(client, open)| !open && self.lacks_end(*client))
             || self.lacks_forgotten_end(known)
             || self.lacks_deletion(known)
+            || self.deleted_alone(known)
             || settings.is_some_and(|it| it.revision > self.settings.revision)
             || access.is_some_and(|it| it.revision > self.access.revision)
     }
@@ -85,6 +86,18 @@ impl Tables {
         let kept: BTreeSet<_> = known.namespaces.iter().map(|it| it.id).collect();
         self.namespaces()
             .any(|it| it.revision <= known.revision && !kept.contains(&it.id))
+    }
+
+    /// And it has none that was deleted up to its revision.
+    fn deleted_alone(&self, known: &KnownTables) -> bool {
+        let later = self.changes_after(known.revision).into_iter().flatten();
+        let deleted_later = later.filter_map(|change| match change.what {
+            Changed::NamespaceDeleted(id) => Some(id),
+            _ => None,
+        });
+        let deleted_later: BTreeSet<_> = deleted_later.collect();
+        let mut ids = known.namespaces.iter().map(|it| it.id);
+        ids.any(|id| self.namespace(id).is_none() && !deleted_later.contains(&id))
     }
 
     /// No session opens again, and none is forgotten before the floor has passed it. An open one shows nothing: the node that registered it

@@ -158,3 +158,21 @@ fn a_namespace_of_the_deposed_leader_does_not_get_the_shards_of_another() {
         (Some(made), None)
     );
 }
+
+/// The deletion failed, and nobody repeated it. Under the next leader a client came, and wrote to the namespace.
+#[test]
+fn a_namespace_that_only_the_deposed_leader_deleted_stays() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
+    harness.clock(NOW - 10_000).unwrap();
+    let agreed = harness.tables.clone();
+    let name = "main".to_string();
+    harness.run(Command::DeleteNamespace { name }).unwrap();
+    let folder = std::mem::replace(&mut harness.tables, agreed);
+    let tables = recovered(folder.clone(), &harness.tables, shard, &nodes);
+    assert!(tables.shard_is_deleted(shard), "it may have counted");
+
+    let client = ClientId::from_parts(NOW - 9_000, 1);
+    harness.run(Command::RegisterSession { client }).unwrap();
+    let tables = recovered(folder, &harness.tables, shard, &nodes);
+    assert!(tables.shard(shard).is_some(), "its copies would go");
+}
