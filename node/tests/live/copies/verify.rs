@@ -177,8 +177,12 @@ async fn what_a_copy_has_otherwise_is_found_and_mended() {
     assert_eq!(status, 1, "{found:#}");
     // It may give the shard away before the next page is compared. And a copy that is too late for a page outvotes nobody there.
     let differs = &found["shards"][0]["primary_differs"];
-    let altered = [json!(key(17)), json!(key(1_500))];
-    assert!(altered.contains(&differs[0]), "{found:#}");
+    let mut copies = found["shards"][0]["copies"].as_array().unwrap().iter();
+    let first = match copies.all(|copy| copy["keys"][0] == json!(key(17))) {
+        true => key(17),
+        false => key(1_500),
+    };
+    assert_eq!(differs[0], json!(first), "{found:#}");
     until_whole(&cluster).await;
     assert_ne!(primary(&client).await, node);
     let read = client.namespace(NAMESPACE).get(key(17)).await.unwrap();
