@@ -116,6 +116,11 @@ impl Recovery {
         })
     }
 
+    /// Changes at the end of the folder's log that may never have counted. They are left out, unless a node has followed them.
+    pub fn uncommitted(&self) -> u64 {
+        self.lost.uncommitted
+    }
+
     /// Nodes that did not answer: a person has to say that their processes do not run.
     pub fn missing(&self) -> BTreeSet<u64> {
         let nodes = self.report.nodes.iter();

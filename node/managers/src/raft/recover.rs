@@ -1,8 +1,11 @@
 //! A manager's folder after the majority was lost: what it holds, and the contents with which one manager begins a new group.
 //!
-//! All entries of the log count, also those that this manager did not know to be committed: what was acknowledged may be among
-//! them, and nobody is left to say. The new group has an id of its own, so that no manager of the old one is heard, and a term
-//! above every old one, so that nodes take the word of its leader.
+//! The tables are those of the last entry that this manager knew to be committed. Later entries may be a deposed leader's, whose revisions
+//! and ids the next one gave to other changes. To leave them out is to have a folder that is a moment older, as any follower's may be:
+//! what the nodes followed makes up for it. Only the managers that they name count, since these may run, and their ids are spent.
+//!
+//! The new group has an id of its own, so that no manager of the old one is heard, and a term above every old one, so that nodes take the
+//! word of its leader.
 
 use super::codec;
 use super::folder::{self, Opened};
@@ -40,6 +43,8 @@ const LIMIT: Duration = Duration::from_secs(1);
 pub struct LostManager {
     pub id: u64,
     pub tables: Tables,
+    /// Changes at the end of its log that are not in the tables, because it did not know them to be committed.
+    pub uncommitted: u64,
     /// The managers as it knew them, itself included.
     pub managers: BTreeMap<u64, ManagerNode>,
     /// Every manager that was ever in the group.
@@ -176,27 +181,21 @@ async fn read(mut log: Log, snapshots: Snapshots, id: u64) -> io::Result<LostMan
     if let Some((meta, bytes)) = snapshots.load()? {
         machine.install_snapshot(&meta, bytes).await?;
     }
-    loop {
-        let (applied, _) = machine.applied_state().await?;
-        let next = applied.map_or(0, |id| id.index + 1);
-        let entries = log.try_get_log_entries(next..next + ENTRIES).await?;
-        let Some(first) = entries.first() else { break };
-        if first.log_id.index != next {
-            let why = format!("the log begins after entry {next}, and no snapshot has it");
-            return Err(codec::invalid(why));
-        }
-        let entries = entries.into_iter().map(|entry| Ok((entry, None)));
-        machine.apply(futures::stream::iter(entries)).await?;
-    }
+    let committed = log.read_committed().await?;
+    let committed_end = committed.map_or(0, |id| id.index + 1);
+    apply_before(committed_end, &mut log, &mut machine).await?;
+    let view = machine.view();
+    let tables = view.look(Tables::clone);
+    apply_before(u64::MAX, &mut log, &mut machine).await?;
     let (applied, members) = machine.applied_state().await?;
     let applied = applied.ok_or_else(|| {
         codec::invalid("the manager never was in a group: its log is empty".into())
     })?;
-    let view = machine.view();
     let nodes = members.membership().nodes();
     Ok(LostManager {
         id,
-        tables: view.look(Clone::clone),
+        uncommitted: view.look(Tables::revision).0 - tables.revision().0,
+        tables,
         managers: nodes.map(|(id, node)| (*id, node.clone())).collect(),
         ever: view.ever(),
         applied,
@@ -205,4 +204,27 @@ async fn read(mut log: Log, snapshots: Snapshots, id: u64) -> io::Result<LostMan
         wire,
         folder: of_folder,
     })
+}
+
+/// Applies what the log has before the index `end`.
+async fn apply_before(end: u64, log: &mut Log, machine: &mut StateMachine) -> io::Result<()> {
+    loop {
+        let (applied, _) = machine.applied_state().await?;
+        let next = applied.map_or(0, |id| id.index + 1);
+        if next >= end {
+            return Ok(());
+        }
+        let entries = log
+            .try_get_log_entries(next..end.min(next + ENTRIES))
+            .await?;
+        let Some(first) = entries.first() else {
+            return Ok(());
+        };
+        if first.log_id.index != next {
+            let why = format!("the log begins after entry {next}, and no snapshot has it");
+            return Err(codec::invalid(why));
+        }
+        let entries = entries.into_iter().map(|entry| Ok((entry, None)));
+        machine.apply(futures::stream::iter(entries)).await?;
+    }
 }

@@ -6,8 +6,10 @@ use crate::raft::admission::Participation;
 use crate::raft::{Group, GroupConfig, LostManager, ManagerNode, RaftSettings};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::time::Duration;
 use understudy_ports::connector::Connector;
 use understudy_ports::wire::manager_calls::MANAGER_BINDINGS;
+use understudy_proto::failure::Applied;
 use understudy_proto::{ClientId, ClusterId, RequestId, Sequence};
 use understudy_protocol::tables::recovery::recover;
 use understudy_protocol::tables::{Command, Envelope};
@@ -123,4 +125,30 @@ async fn who_runs_is_found_and_nobody_is_let_in_by_being_asked() {
     cluster.kill(1).await;
     let running = lost.that_run(heard.clone(), &Connector::plain()).await;
     assert_eq!(running, Vec::from_iter(heard));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_a_leader_logged_without_a_majority_is_left_out() {
+    let mut cluster = Cluster::start(3).await;
+    let leader = cluster.leader().await;
+    for command in [found(), bind(2, "agreed", "x")] {
+        let written = cluster.group(leader).propose(command, LIMIT).await;
+        written.unwrap().unwrap();
+    }
+    for other in (1..=3).filter(|id| *id != leader) {
+        cluster.kill(other).await;
+    }
+    let alone = bind(3, "alone", "x");
+    let written = cluster
+        .group(leader)
+        .propose_here(alone, Duration::from_millis(200));
+    assert_eq!(written.await.unwrap_err().applied, Applied::Unknown);
+    cluster.kill(leader).await;
+
+    let lost = LostManager::read(cluster.folders[&leader].path(), leader).await;
+    let lost = lost.unwrap();
+    assert!(lost.tables.binding("agreed").is_some());
+    assert_eq!(lost.tables.binding("alone"), None);
+    // A young group has commands of its own under way.
+    assert!(lost.uncommitted >= 1);
 }

@@ -1,13 +1,12 @@
 //! Whether the tables that a node followed are newer than the folder's.
 //!
-//! All entries of the folder's log count, for some may have been acknowledged. But the log of a leader that was deposed ends with entries
-//! that never counted, and the next leader gave their revisions to other changes. So a revision that is as high does not show that the
-//! folder has what the node has. What a node followed was agreed on. If it has a change that the folder does not, the two have parted,
-//! nothing that the folder has beyond that point was agreed on, and the node's tables are the newer ones.
+//! Both have only what was committed, so the higher version is the newer one, unless the folder's managers were set back to an earlier
+//! state and went on from there before a node told them so. They gave revisions a second time. If the node has a change that the folder
+//! does not, the two have parted, and the node's tables count: the copies went by them.
 //!
-//! Such entries may have given ids of shards, which the next leader gave again later than the node knows. These would pass for deleted, and
-//! the copies of missing stores would go. So where a store is missing, the folder's shards above all that the node knows count as unknown.
-//! So they do where a node has a copy of one that its own tables do not show: it restarted before it had kept them.
+//! Such managers may also have given ids of shards again. The shards that had them first would pass for deleted, and the copies of missing
+//! stores would go. So where a store is missing, the folder's shards above all that the node knows count as unknown. So they do where a node
+//! has a copy of one that its own tables do not show: it restarted before it had kept them.
 
 use super::{Inventories, Inventory, KnownTables};
 use crate::tables::sessions::SessionState;

@@ -7,8 +7,8 @@
 //! A store that is missing tells of that when it registers, which is before any of its copies can be promoted. So the tables keep which
 //! revisions nobody remembered, and the sessions end then. A node has that change before it has the row of the promotion.
 //!
-//! Only what a node followed counts as remembered. The folder's later revisions may be those of a deposed leader, and the next leader may
-//! have ended a session at one of them (`branch`).
+//! Only what a node followed counts as remembered. The folder's later revisions may be those of managers that were set back, and a session
+//! may have ended when one of them was given first (`branch`).
 
 use super::{Inventory, KnownTables};
 use crate::tables::sessions::{Session, SessionState, Unremembered};

@@ -133,8 +133,8 @@ impl<'a> Inventories<'a> {
     }
 }
 
-/// Makes the tables that new managers begin with. `managers`: below this name the lost ones bound their addresses. `now_ms`: the time of
-/// day.
+/// Makes the tables that new managers begin with, from `tables` that have only committed changes. `managers`: below this name the lost ones
+/// bound their addresses. `now_ms`: the time of day.
 pub fn recover(
     mut tables: Tables,
     inventories: &[Inventory],

@@ -1,4 +1,4 @@
-//! A recovery from the folder of a leader that was deposed: its log ends with entries that never counted, and the others went on.
+//! A recovery from the folder of managers that were set back and went on: the nodes followed other changes under the same revisions.
 
 use super::TablesHarness;
 use super::recovery::{MANAGERS, NOW, create, holds, known, place, placed, runs};
@@ -6,8 +6,8 @@ use understudy_proto::ids::*;
 use understudy_protocol::tables::recovery::*;
 use understudy_protocol::tables::*;
 
-/// The tables of a leader that was cut off, and took every node for down.
-fn deposed(harness: &mut TablesHarness, nodes: &[ProcessId]) -> Tables {
+/// The tables of managers that were set back to now, and took every node for down.
+fn set_back(harness: &mut TablesHarness, nodes: &[ProcessId]) -> Tables {
     let agreed = harness.tables.clone();
     nodes.iter().for_each(|node| harness.is_down(node.node));
     std::mem::replace(&mut harness.tables, agreed)
@@ -21,9 +21,9 @@ fn recovered(folder: Tables, followed: &Tables, shard: ShardId, nodes: &[Process
 }
 
 #[test]
-fn a_copy_that_left_the_set_under_the_next_leader_is_no_candidate() {
+fn a_copy_that_left_the_set_before_the_set_back_is_no_candidate() {
     let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
-    let folder = deposed(&mut harness, &nodes);
+    let folder = set_back(&mut harness, &nodes);
     let (epoch, copy) = (Epoch(1), nodes[2].copy());
     let leaves = RowOp::DropInSync { epoch, copy };
     harness.change(shard, leaves).unwrap();
@@ -33,12 +33,12 @@ fn a_copy_that_left_the_set_under_the_next_leader_is_no_candidate() {
 }
 
 #[test]
-fn a_session_that_ended_under_the_next_leader_is_not_open_again() {
+fn a_session_that_ended_before_the_set_back_is_not_open_again() {
     let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
     harness.clock(NOW - 10_000).unwrap();
     let client = ClientId::from_parts(NOW - 9_000, 1);
     harness.run(Command::RegisterSession { client }).unwrap();
-    let folder = deposed(&mut harness, &nodes);
+    let folder = set_back(&mut harness, &nodes);
     harness.run(Command::CloseSession { client }).unwrap();
     let tables = recovered(folder, &harness.tables, shard, &nodes);
     assert_eq!(tables.session(client).unwrap().state, SessionState::Closed);
@@ -79,21 +79,21 @@ fn a_session_that_a_node_knows_ahead_of_its_tables_takes_nothing_from_the_folder
 }
 
 #[test]
-fn a_namespace_that_was_deleted_under_the_next_leader_does_not_come_back() {
+fn a_namespace_that_was_deleted_before_the_set_back_does_not_come_back() {
     let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
     let old = create(&mut harness, "old", ReplicationMode::Lazy);
     place(&mut harness, old, &nodes);
-    let folder = deposed(&mut harness, &nodes);
+    let folder = set_back(&mut harness, &nodes);
     let name = "old".to_string();
     harness.run(Command::DeleteNamespace { name }).unwrap();
     let tables = recovered(folder, &harness.tables, shard, &nodes);
     assert!(tables.shard_is_deleted(old));
 }
 
-/// The deposed leader had logged a new namespace, and the next one made it when the command was repeated. n3 was cut off by then. Only n1
-/// and n2 have it, and they are missing at the recovery.
+/// A namespace was made before the managers were set back, and again afterwards. n3 was cut off both times. Only n1 and n2 have it, and
+/// they are missing at the recovery.
 #[test]
-fn a_shard_whose_id_only_the_deposed_leader_is_known_to_have_given_is_not_deleted() {
+fn a_shard_whose_id_only_set_back_managers_are_known_to_have_given_is_not_deleted() {
     let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
     let agreed = harness.tables.clone();
     create(&mut harness, "later", ReplicationMode::InSync);
@@ -107,7 +107,7 @@ fn a_shard_whose_id_only_the_deposed_leader_is_known_to_have_given_is_not_delete
 
 /// The same, but all nodes answer. They lost their power before one had kept the tables with the namespace.
 #[test]
-fn copies_of_a_shard_whose_id_only_the_deposed_leader_is_known_to_have_given_stay() {
+fn copies_of_a_shard_whose_id_only_set_back_managers_are_known_to_have_given_stay() {
     let (mut harness, _, nodes) = placed(ReplicationMode::Lazy);
     let agreed = harness.tables.clone();
     create(&mut harness, "later", ReplicationMode::InSync);
@@ -142,9 +142,9 @@ fn the_copy_of_a_node_that_missed_a_deletion_goes() {
     assert!(tables.shard_is_deleted(old));
 }
 
-/// Each leader gave the same ids at the same revision. n3 was cut off before the shard was placed.
+/// The same ids were given at the same revision, before the managers were set back and afterwards. n3 was cut off before the shard was placed.
 #[test]
-fn a_namespace_of_the_deposed_leader_does_not_get_the_shards_of_another() {
+fn a_namespace_of_set_back_managers_does_not_get_the_shards_of_another() {
     let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
     let agreed = harness.tables.clone();
     create(&mut harness, "never", ReplicationMode::Lazy);
@@ -159,9 +159,9 @@ fn a_namespace_of_the_deposed_leader_does_not_get_the_shards_of_another() {
     );
 }
 
-/// The deletion failed, and nobody repeated it. Under the next leader a client came, and wrote to the namespace.
+/// Before the managers were set back, a client came and wrote to the namespace.
 #[test]
-fn a_namespace_that_only_the_deposed_leader_deleted_stays() {
+fn a_namespace_that_only_set_back_managers_deleted_stays() {
     let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
     harness.clock(NOW - 10_000).unwrap();
     let agreed = harness.tables.clone();

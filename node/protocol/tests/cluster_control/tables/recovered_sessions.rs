@@ -125,9 +125,9 @@ fn the_newest_tables_count_though_only_a_removed_node_has_them() {
     assert_eq!(harness.tables.node(node).unwrap().state, NodeState::Removed);
 }
 
-/// The leader is cut off with n3, and logs that n1 and n2 are down. These go on with the next leader, under which a session ends at one of
-/// the same revisions. Gives the deposed leader's tables, what the nodes knew before, the client and that revision.
-fn ended_under_the_next_leader() -> (TablesHarness, Vec<Inventory>, ClientId, Revision) {
+/// A session ends while n3 is cut off. Then the managers are set back, and note under the same revisions that n1 and n2 are down. Gives
+/// their tables, what the nodes knew before, the client and that revision.
+fn ended_before_a_set_back() -> (TablesHarness, Vec<Inventory>, ClientId, Revision) {
     let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
     harness.clock(NOW - 10_000).unwrap();
     let client = ClientId::from_parts(NOW - 9_000, 1);
@@ -147,8 +147,8 @@ fn ended_under_the_next_leader() -> (TablesHarness, Vec<Inventory>, ClientId, Re
 }
 
 #[test]
-fn a_revision_that_only_a_deposed_leader_has_does_not_hide_what_a_missing_store_forgot() {
-    let (mut harness, found, client, forgot_by) = ended_under_the_next_leader();
+fn a_revision_that_was_given_again_does_not_hide_what_a_missing_store_forgot() {
+    let (mut harness, found, client, forgot_by) = ended_before_a_set_back();
     harness.tables = recovered(&harness, &found[2..]).tables;
     assert!(is_accepted(&mut harness, client));
     starts(&mut harness, 1, "b", forgot_by);
@@ -157,15 +157,15 @@ fn a_revision_that_only_a_deposed_leader_has_does_not_hide_what_a_missing_store_
 
 /// n1 and n2 lost their power before they had kept the newest tables.
 #[test]
-fn a_revision_that_only_a_deposed_leader_has_does_not_hide_what_a_store_that_answers_forgot() {
-    let (mut harness, mut found, client, forgot_by) = ended_under_the_next_leader();
+fn a_revision_that_was_given_again_does_not_hide_what_a_store_that_answers_forgot() {
+    let (mut harness, mut found, client, forgot_by) = ended_before_a_set_back();
     found[0].forgot_by = forgot_by;
     harness.tables = recovered(&harness, &found).tables;
     assert!(!is_accepted(&mut harness, client), "it would run twice");
 }
 
-/// A session ends under the next leader, and the nodes forget it when their floor has passed its id. The deposed leader has given the same
-/// revisions. Gives whether the id is accepted after the recovery.
+/// A session ends, and the nodes forget it when their floor has passed its id. Managers that were set back have given the same revisions
+/// again. Gives whether the id is accepted after the recovery.
 fn is_accepted_after_it_was_forgotten(folder_has_it: bool) -> bool {
     let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
     let began = NOW - super::DAY - 10_000;
@@ -191,11 +191,11 @@ fn is_accepted_after_it_was_forgotten(folder_has_it: bool) -> bool {
 }
 
 #[test]
-fn a_session_that_the_nodes_have_forgotten_is_not_open_again_by_a_deposed_leaders_folder() {
+fn a_session_that_the_nodes_have_forgotten_is_not_open_again_by_a_set_back_folder() {
     assert!(!is_accepted_after_it_was_forgotten(true));
 }
 
 #[test]
-fn a_session_that_the_nodes_have_forgotten_is_not_opened_anew_by_a_deposed_leaders_floor() {
+fn a_session_that_the_nodes_have_forgotten_is_not_opened_anew_by_a_set_back_floor() {
     assert!(!is_accepted_after_it_was_forgotten(false));
 }
