@@ -5,7 +5,8 @@
 //! so few copies are missing that no whole set can be among them. Otherwise the failover waits for a person's choice.
 //!
 //! That count speaks only of what was committed since the row's time. Before it the minimum may have been lower, and members may have been
-//! lost and left the row. All of that is with the row's candidates, so one of them has to answer, too.
+//! lost and left the row. All of that is with the row's candidates, so one of them has to answer, too. Without one the shard may have been
+//! placed or moved since, and any node that is missing may have it.
 //!
 //! Nobody can tell whether those that are missing were cut off together with the lost managers, and went on for a while: with other copies,
 //! or with a lower minimum. So the failover lists them in an open cut, and what they bring back is judged like after a forced one.
@@ -320,14 +321,18 @@ impl<'a> FoundShard<'a> {
     /// tables, the minimum may have been lowered since, and a single copy may have committed alone. And what was committed before the row's
     /// time only its candidates have for sure.
     fn is_certain(&self, missing: usize, row: &ShardRow) -> bool {
-        let counts = self.found.current && self.has_candidate;
-        let least = row.min_in_sync.filter(|_| counts).unwrap_or(1);
+        let least = row.min_in_sync.filter(|_| self.row_counts()).unwrap_or(1);
         missing < least as usize
     }
 
-    /// Nodes that may have a member of the set and were not asked. Where nobody remembers the newest tables it can be any.
+    /// Whether the row tells who may have committed, and with how few.
+    fn row_counts(&self) -> bool {
+        self.found.current && self.has_candidate
+    }
+
+    /// Nodes that may have a member of the set and were not asked. Where the row does not tell it can be any.
     fn missing(&self, row: &ShardRow) -> usize {
-        match self.found.current {
+        match self.row_counts() {
             true => self.unanswered(row).len(),
             false => self.silent(row),
         }

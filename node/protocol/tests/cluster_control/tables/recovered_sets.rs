@@ -1,7 +1,7 @@
 //! Who may be promoted in an in_sync shard after a recovery of the managers: only a copy that has everything that was committed.
 
 use super::TablesHarness;
-use super::recovery::{holds, placed, recovered, runs};
+use super::recovery::{create, holds, placed, recovered, runs};
 use understudy_proto::ids::*;
 use understudy_protocol::tables::recovery::*;
 use understudy_protocol::tables::*;
@@ -219,5 +219,20 @@ fn a_copy_whose_deletion_is_not_written_yet_joins_anew() {
             assert_eq!(row.joining, [nodes[2].copy()].into(), "{row:?}");
             assert!(row.promotable().any(|copy| copy == nodes[1].copy()));
         }
+    }
+}
+
+/// n3 and the folder's manager were cut off before they knew that the shard was placed. n1 and n2 have it, and have committed together.
+#[test]
+fn a_shard_that_missing_stores_may_have_got_does_not_begin_empty() {
+    let (mut harness, main, nodes) = placed(ReplicationMode::InSync);
+    let shard = create(&mut harness, "later", ReplicationMode::InSync);
+    // Nor does a second recovery take the copy that the first one named for all that there are.
+    for _ in 0..2 {
+        let found = [runs(nodes[2], main, (1, 9), &harness.tables)];
+        let Recovered { tables, report } = recovered(&harness, &found);
+        assert_eq!(report.shards[1].action, RecoveryAction::Person);
+        assert!(tables.shard(shard).unwrap().awaits_a_person());
+        harness.tables = tables;
     }
 }
