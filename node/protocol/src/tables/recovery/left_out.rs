@@ -1,11 +1,16 @@
-//! Namespaces that an earlier recovery did not know.
+//! Namespaces that the tables lack, though they may not be deleted: an earlier recovery did not know them, or a restore brought them since.
 //!
 //! Later tables of the same managers lack a shard only if it was deleted. Those of managers that were recovered since may never have had
 //! it: they kept its id among the unknown ones, but nodes are not told of these. So where the nodes follow another recovery than the
 //! folder does, no shard counts as deleted, and a namespace of the folder comes back if its copies are still there. Only a node that
 //! missed a deletion can bring one back that is not wanted, and then a person deletes it again.
+//!
+//! A restore gives the ids of its backup again, and until its last step they count as deleted. It needs all nodes, and a cluster without
+//! namespaces. So tables that have none may be of a restore that came to its end afterwards. Then no shard counts as deleted either, if a
+//! store is missing, or a copy has an epoch that only a restore gives. Otherwise nobody has written, and the restore can be repeated.
 
 use super::Inventories;
+use crate::tables::apply::EPOCHS;
 use crate::tables::membership::{NodeRow, NodeState};
 use crate::tables::naming::{Namespace, Naming};
 use crate::tables::state::Tables;
@@ -27,6 +32,15 @@ impl Tables {
             }
         }
         self.naming.unknown = self.naming.gaps();
+    }
+
+    /// These tables are the newest that anybody remembers.
+    pub(super) fn keep_what_may_be_restored(&mut self, found: &Inventories) {
+        let mut held = found.stores.values().flat_map(|store| &store.copies);
+        let may_have_served = !found.all || held.any(|held| held.last.epoch.0 >= EPOCHS);
+        if self.naming.namespaces.is_empty() && may_have_served {
+            self.naming.unknown = self.naming.gaps();
+        }
     }
 
     fn take_back(&mut self, folder: &Tables, namespace: &Namespace) {

@@ -169,6 +169,7 @@ pub fn recover(
     if !found.all {
         tables.note_unremembered(remembered, now_ms);
     }
+    tables.keep_what_may_be_restored(&found);
     tables.doubt_last_shards(&folder, &found);
     tables.recover_rows(&found, &mut report);
     tables.reserve_ids(&found, &mut report);

@@ -21,6 +21,7 @@ mod random;
 mod recovered_again;
 mod recovered_branch;
 mod recovered_nodes;
+mod recovered_restore;
 mod recovered_rows;
 mod recovered_sessions;
 mod recovered_sets;

@@ -27,7 +27,7 @@ fn clock(harness: &mut TablesHarness, to_ms: u64) {
 }
 
 /// Of a cluster with a shard on three nodes, an open and an ended client, and a binding.
-fn backup(mode: ReplicationMode) -> (SavedTables, ShardId) {
+pub(super) fn backup(mode: ReplicationMode) -> (SavedTables, ShardId) {
     let mut harness = TablesHarness::default();
     clock(&mut harness, NOW);
     let settings = NamespaceSettings {
@@ -61,7 +61,7 @@ fn empty() -> (TablesHarness, ProcessId) {
     (harness, node)
 }
 
-fn run(harness: &mut TablesHarness, step: RestoreStep) -> Result<Revision, Refusal> {
+pub(super) fn run(harness: &mut TablesHarness, step: RestoreStep) -> Result<Revision, Refusal> {
     match harness.run(Command::Restore(Box::new(step)))? {
         Answer::Done { revision } => Ok(revision),
         other => panic!("{other:?}"),
@@ -69,7 +69,11 @@ fn run(harness: &mut TablesHarness, step: RestoreStep) -> Result<Revision, Refus
 }
 
 /// Up to the last step, which is given back.
-fn begin(harness: &mut TablesHarness, saved: &SavedTables, copy: RestoredCopy) -> RestoreStep {
+pub(super) fn begin(
+    harness: &mut TablesHarness,
+    saved: &SavedTables,
+    copy: RestoredCopy,
+) -> RestoreStep {
     let restore = run(harness, saved.begin()).unwrap();
     for step in saved.beside(restore, FeatureLevel::KNOWN) {
         run(harness, step).unwrap();
