@@ -116,7 +116,7 @@ impl Recovery {
         })
     }
 
-    /// Changes at the end of the folder's log that may never have counted. They are left out, unless a node has followed them.
+    /// Entries at the end of the folder's log that may never have counted. They are left out, unless a node has followed them.
     pub fn uncommitted(&self) -> u64 {
         self.lost.uncommitted
     }

@@ -173,7 +173,7 @@ fn show(output: Output, found: &Recovery) -> Result<(), CommandError> {
     if found.uncommitted() > 0 {
         output.line(&Value::Null, || {
             format!(
-                "Changes at the end of the folder's log that may never have counted: {}. Each is left out unless a node has seen it.",
+                "Entries at the end of the folder's log that may never have counted: {}. Each is left out unless a node has seen it.",
                 found.uncommitted()
             )
         })?;
@@ -281,7 +281,7 @@ fn document(found: &Recovery) -> Value {
         "cluster_id": found.cluster.to_string(),
         "manager": { "id": found.id, "internal_address": found.node.internal_address, "public_address": found.node.public_address },
         "revision": report.revision.0,
-        "uncommitted_changes": found.uncommitted(),
+        "uncommitted_entries": found.uncommitted(),
         "new_revision": report.new_revision.0,
         "newer_tables": report.newer.map(|(node, revision)| json!({ "node": node.0, "revision": revision.0 })),
         "registration_floor_ms": report.registration_floor_ms,

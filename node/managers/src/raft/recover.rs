@@ -43,7 +43,7 @@ const LIMIT: Duration = Duration::from_secs(1);
 pub struct LostManager {
     pub id: u64,
     pub tables: Tables,
-    /// Changes at the end of its log that are not in the tables, because it did not know them to be committed.
+    /// Entries at the end of its log that are not in the tables, because it did not know them to be committed.
     pub uncommitted: u64,
     /// The managers as it knew them, itself included.
     pub managers: BTreeMap<u64, ManagerNode>,
@@ -194,7 +194,7 @@ async fn read(mut log: Log, snapshots: Snapshots, id: u64) -> io::Result<LostMan
     let nodes = members.membership().nodes();
     Ok(LostManager {
         id,
-        uncommitted: view.look(Tables::revision).0 - tables.revision().0,
+        uncommitted: view.look(Tables::applied) - tables.applied(),
         tables,
         managers: nodes.map(|(id, node)| (*id, node.clone())).collect(),
         ever: view.ever(),
