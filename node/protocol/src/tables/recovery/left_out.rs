@@ -5,11 +5,11 @@
 //! folder does, no shard counts as deleted, and a namespace of the folder comes back if its copies are still there. Only a node that
 //! missed a deletion can bring one back that is not wanted, and then a person deletes it again.
 //!
-//! A restore gives the ids of its backup again, and until its last step they count as deleted. It needs all nodes, and a cluster without
-//! namespaces. So tables that have none may be of a restore that came to its end afterwards. Then no shard counts as deleted either, if a
-//! store is missing, or a copy has an epoch that only a restore gives. Otherwise nobody has written, and the restore can be repeated.
+//! A restore gives the ids of its backup again, so whatever any tables count as deleted may have come back after them. A deletion holds
+//! only if all stores answered, and no copy without a row has an epoch as high as a restore gives. Then nobody has written to a restored
+//! shard, and a restore that was under way can be repeated. Otherwise a node that missed a deletion keeps those copies.
 
-use super::Inventories;
+use super::{HeldCopy, Inventories};
 use crate::tables::apply::EPOCHS;
 use crate::tables::membership::{NodeRow, NodeState};
 use crate::tables::naming::{Namespace, Naming};
@@ -37,8 +37,9 @@ impl Tables {
     /// These tables are the newest that anybody remembers.
     pub(super) fn keep_what_may_be_restored(&mut self, found: &Inventories) {
         let mut held = found.stores.values().flat_map(|store| &store.copies);
-        let may_have_served = !found.all || held.any(|held| held.last.epoch.0 >= EPOCHS);
-        if self.naming.namespaces.is_empty() && may_have_served {
+        let has_served =
+            |held: &HeldCopy| self.shard(held.shard).is_none() && held.last.epoch.0 >= EPOCHS;
+        if !found.all || held.any(has_served) {
             self.naming.unknown = self.naming.gaps();
         }
     }

@@ -1,16 +1,18 @@
-//! A recovery from tables of the time of a restore: the ids of the backup's shards count as deleted there, and came back afterwards.
+//! A recovery from tables that are older than the end of a restore: the ids of the backup's shards count as deleted there, and came back.
 
 use super::TablesHarness;
-use super::recovery::{MANAGERS, NOW, holds, known, placed, runs};
+use super::recovery::{MANAGERS, NOW, create, holds, known, placed, runs};
 use super::restore::{backup, begin, run};
 use understudy_proto::ids::*;
 use understudy_protocol::tables::recovery::*;
 use understudy_protocol::tables::*;
 
-/// Somebody deletes the namespace, and restores it to n1.
+/// Somebody deletes the namespace by mistake, then another one to make room, and restores the first to n1.
 struct Restored {
     harness: TablesHarness,
     before: Tables,
+    /// With the other namespace only.
+    between: Tables,
     meanwhile: Tables,
     shard: ShardId,
     /// In which the shard went on.
@@ -22,15 +24,19 @@ impl Restored {
     fn new() -> Restored {
         let (saved, shard) = backup(ReplicationMode::InSync);
         let (mut harness, _, nodes) = placed(ReplicationMode::InSync);
+        create(&mut harness, "other", ReplicationMode::Lazy);
         let before = harness.tables.clone();
-        let name = "main".to_string();
-        harness.run(Command::DeleteNamespace { name }).unwrap();
+        let delete = |name: &str| Command::DeleteNamespace { name: name.into() };
+        harness.run(delete("main")).unwrap();
+        let between = harness.tables.clone();
+        harness.run(delete("other")).unwrap();
         let (epoch, process) = (Epoch(1), nodes[0]);
         let last = begin(&mut harness, &saved, RestoredCopy { epoch, process });
         let meanwhile = harness.tables.clone();
         run(&mut harness, last).unwrap();
         Restored {
             before,
+            between,
             meanwhile,
             shard,
             epoch: harness.tables.shard(shard).unwrap().begun.unwrap().epoch,
@@ -39,15 +45,15 @@ impl Restored {
         }
     }
 
-    /// All nodes were restarted, and have kept the tables of the restore. n1 has a record of that epoch.
-    fn recover_with_all(&self, epoch: Epoch) -> Recovered {
+    /// All nodes were restarted, and have kept these tables, as has the folder. n1 has a record of that epoch.
+    fn recover_with_all(&self, kept: &Tables, epoch: Epoch) -> Recovered {
         let found = self.nodes.iter().map(|node| Inventory {
-            tables: Some(known(&self.meanwhile)),
+            tables: Some(known(kept)),
             ..holds(*node, self.shard, (epoch.0, 20))
         });
         let mut found: Vec<_> = found.collect();
         found[1..].iter_mut().for_each(|it| it.copies.clear());
-        recover(self.meanwhile.clone(), &found, MANAGERS, NOW).unwrap()
+        recover(kept.clone(), &found, MANAGERS, NOW).unwrap()
     }
 }
 
@@ -67,15 +73,29 @@ fn a_shard_that_missing_stores_restored_is_not_deleted() {
 #[test]
 fn a_restored_copy_that_has_served_stays() {
     let it = Restored::new();
-    let Recovered { tables, report } = it.recover_with_all(it.epoch);
-    assert!(!tables.shard_is_deleted(it.shard), "its copies would go");
-    assert_eq!(report.unknown[0].shard, it.shard);
+    for kept in [&it.meanwhile, &it.between] {
+        let Recovered { tables, report } = it.recover_with_all(kept, it.epoch);
+        assert!(!tables.shard_is_deleted(it.shard), "its copies would go");
+        assert_eq!(report.unknown[0].shard, it.shard);
+    }
+}
+
+/// The folder was copied before the restore. The nodes are out of reach, or none has its file of the tables.
+#[test]
+fn a_restored_shard_that_nobody_remembers_is_not_deleted() {
+    let it = Restored::new();
+    let without_tables = [holds(it.nodes[0], it.shard, (it.epoch.0, 20))];
+    for found in [&[][..], &without_tables] {
+        let recovered = recover(it.between.clone(), found, MANAGERS, NOW).unwrap();
+        let tables = recovered.tables;
+        assert!(!tables.shard_is_deleted(it.shard), "its copies would go");
+    }
 }
 
 #[test]
 fn a_restore_that_did_not_end_can_be_repeated() {
     let it = Restored::new();
-    let tables = it.recover_with_all(Epoch(1)).tables;
+    let tables = it.recover_with_all(&it.meanwhile, Epoch(1)).tables;
     let mut harness = it.harness;
     harness.tables = tables;
     run(&mut harness, backup(ReplicationMode::InSync).0.begin()).unwrap();
