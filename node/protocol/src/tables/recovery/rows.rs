@@ -6,7 +6,8 @@
 //!
 //! That count speaks only of what was committed since the row's time. Before it the minimum may have been lower, and members may have been
 //! lost and left the row. All of that is with the row's candidates, so one of them has to answer, too. Without one the shard may have been
-//! placed or moved since, and any node that is missing may have it.
+//! placed or moved since, and any node that is missing may have it. So a shard is left to be placed only if no node can have it: a
+//! placement takes all copies for empty. Where nobody answers, the row names one of the missing stores.
 //!
 //! Nobody can tell whether those that are missing were cut off together with the lost managers, and went on for a while: with other copies,
 //! or with a lower minimum. So the failover lists them in an open cut, and what they bring back is judged like after a forced one.
@@ -30,7 +31,7 @@
 use super::report::{CopyFound, RecoveryAction, RecoveryReport, ShardFound};
 use super::{HeldCopy, Inventories};
 use crate::tables::state::Tables;
-use crate::tables::{Begun, Forced, ShardRow};
+use crate::tables::{Begun, Forced, NodeRow, ShardRow};
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::ids::{
     CopyId, Epoch, Incarnation, LogPosition, NodeId, ProcessId, ShardId, Version,
@@ -74,13 +75,15 @@ impl Tables {
         let mut held = found.copies();
         let nodes: BTreeSet<NodeId> = self.nodes().map(|node| node.id).collect();
         let first = self.naming.spent_epoch.next();
+        let present = |copy: &CopyId| self.is_present(*copy);
+        let any_store = self.nodes().map(NodeRow::copy).find(present);
         let mut rows = std::mem::take(&mut self.naming.shards);
         for (id, row) in &mut rows {
             let copies = held.remove(id).unwrap_or_default();
             let shard = FoundShard::new(found, &nodes, copies, row, first);
             let epoch = row.epoch;
             shard.open_forgotten_cuts(row, &self.naming.lost);
-            let action = shard.go_on(row);
+            let action = shard.go_on(row, any_store);
             shard.list_who_has_orphans(row, &self.naming.lost);
             report
                 .shards
@@ -201,7 +204,8 @@ impl<'a> FoundShard<'a> {
         row.open_cut(row.epoch, LogPosition::ZERO, stores);
     }
 
-    fn go_on(&self, row: &mut ShardRow) -> RecoveryAction {
+    /// `any_store`: of a node of the tables, whether it answered or not.
+    fn go_on(&self, row: &mut ShardRow, any_store: Option<CopyId>) -> RecoveryAction {
         let runs = |process: ProcessId| {
             let store = self.found.stores.get(&process.node);
             store.is_some_and(|store| store.process == Some(process))
@@ -214,7 +218,7 @@ impl<'a> FoundShard<'a> {
         if runs && self.found.all && !begun {
             return RecoveryAction::Stays;
         }
-        if row.epoch == Epoch::ZERO && !self.take_as_placed(row) {
+        if row.epoch == Epoch::ZERO && !self.take_as_placed(row, any_store) {
             return RecoveryAction::Placement;
         }
         let mut action = RecoveryAction::Failover;
@@ -246,10 +250,10 @@ impl<'a> FoundShard<'a> {
         }
     }
 
-    /// A shard that the tables do not show as placed, though it may be. False: it certainly is not, or nobody answers.
-    fn take_as_placed(&self, row: &mut ShardRow) -> bool {
+    /// A shard that the tables do not show as placed, though it may be. False: it certainly is not, or there is no node.
+    fn take_as_placed(&self, row: &mut ShardRow, any_store: Option<CopyId>) -> bool {
         let untouched = self.copies.is_empty() && self.found.all;
-        let Some(copy) = self.somebody(row).filter(|_| !untouched) else {
+        let Some(copy) = self.somebody(row).or(any_store).filter(|_| !untouched) else {
             return false;
         };
         lead(row, copy);

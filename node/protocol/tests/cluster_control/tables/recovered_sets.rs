@@ -236,3 +236,23 @@ fn a_shard_that_missing_stores_may_have_got_does_not_begin_empty() {
         harness.tables = tables;
     }
 }
+
+/// The folder's manager did not know the placement to be committed, and the site of all nodes is dark. Placed anew, the shard would begin
+/// with whoever is up first, and the others would drop the acknowledged records that they do not know to be committed.
+#[test]
+fn a_shard_is_not_placed_a_second_time_when_no_node_answers() {
+    let (mut harness, _, nodes) = placed(ReplicationMode::InSync);
+    let shard = create(&mut harness, "later", ReplicationMode::InSync);
+    let Recovered { tables, report } = recovered(&harness, &[]);
+    assert_eq!(report.shards[1].action, RecoveryAction::Person);
+    assert!(tables.shard(shard).unwrap().awaits_a_person());
+
+    harness.tables = tables;
+    let primary = harness.register("n3", nodes[2].store.0, "b").unwrap();
+    let secondaries = Vec::new();
+    let anew = RowOp::Place {
+        primary,
+        secondaries,
+    };
+    assert!(harness.change(shard, anew).is_err());
+}
