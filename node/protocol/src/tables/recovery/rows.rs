@@ -257,7 +257,8 @@ impl<'a> FoundShard<'a> {
             return false;
         };
         lead(row, copy);
-        row.epoch = self.last.max(self.first);
+        // Later epochs of its copies are failovers that the row has forgotten, like those of any old row.
+        row.epoch = self.first;
         true
     }
 

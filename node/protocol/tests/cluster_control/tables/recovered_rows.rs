@@ -257,3 +257,20 @@ fn a_shard_that_was_placed_meanwhile_goes_on_above_the_epoch_with_which_it_began
     let row = tables.shard(shard).unwrap();
     assert!(row.begun.unwrap().epoch > placed, "{row:?} after {placed}");
 }
+
+/// All tables are from before the placement. A person has promoted n2 since, while n1 was away with more that was acknowledged.
+#[test]
+fn a_failover_may_have_been_forced_since_a_row_from_before_its_placement() {
+    let (mut harness, _, nodes) = placed(ReplicationMode::InSync);
+    let shard = create(&mut harness, "later", ReplicationMode::InSync);
+    for (epoch, forced) in [(1, None), (2, Some(Epoch(2)))] {
+        let found = nodes.iter().zip([(1, 9), (epoch, 5), (epoch, 5)]);
+        let found = found.map(|(node, last)| Inventory {
+            tables: Some(known(&harness.tables)),
+            ..holds(*node, shard, last)
+        });
+        let tables = recovered(&harness, &found.collect::<Vec<_>>()).tables;
+        // Without it n1 drops what it does not know to be committed.
+        assert_eq!(tables.shard(shard).unwrap().forced, forced);
+    }
+}
