@@ -164,7 +164,7 @@ fn show(output: Output, found: &Recovery) -> Result<(), CommandError> {
             .collect();
         output.line(&Value::Null, || {
             format!(
-                "No table knows shard {}, of which nodes {} have copies: its namespace was made later. They stay there.",
+                "No table knows shard {}, of which nodes {} have copies: its namespace was made later, or perhaps deleted. They stay there.",
                 shard.shard,
                 copies.join(", ")
             )
