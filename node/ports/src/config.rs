@@ -254,7 +254,7 @@ section! {
     pub struct Storage {
         /// Memory for blocks read, filters, indexes and write buffers together. At least storage.write_buffer_bytes.
         cache_bytes: u64 = 128 * 1024 * 1024,
-        /// The part of storage.cache_bytes for write buffers. Beyond this, the fullest buffer is written to disk.
+        /// The part of storage.cache_bytes for write buffers. Beyond this, they are written to disk.
         write_buffer_bytes: u64 = 64 * 1024 * 1024 => 1024 * 1024..=u64::MAX,
         /// Files held open.
         open_files: u32 = 512 => 64..=u64::MAX,

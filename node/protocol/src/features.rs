@@ -39,6 +39,8 @@ features! {
     Consent,
     /// The tables refuse what is late, and know what was used before.
     StrictTables,
+    /// A store makes its writes durable in a journal of its own, and not in RocksDB's log.
+    Journal,
 }
 
 /// Primaries work requests out.

@@ -4,7 +4,7 @@
 //! Nothing on them may compute for long or wait for a disk, but what a copy does itself: that belongs to the process' other threads.
 //!
 //! The connections to the public and the internal port, and the streams to other nodes, are spread over the threads. A write that arrives
-//! at the thread of its shard needs no other thread but the store's writer. Otherwise it goes through the mailbox of the shard's thread.
+//! at the thread of its shard needs no other thread while the disk is quick. Otherwise it goes through the mailbox of the shard's thread.
 
 use std::io;
 use tokio::runtime::{Builder, Handle, Runtime};

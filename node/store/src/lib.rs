@@ -1,5 +1,6 @@
-//! What lies on a disk: a data node's store on RocksDB, and how logs of writes are checked after a power cut.
+//! What lies on a disk: a data node's store on RocksDB with its journal, and how logs of writes are checked after a power cut.
 
+pub mod journal;
 pub mod panics;
 pub mod storage;
 pub mod wal;

@@ -91,6 +91,11 @@ impl Collector for StoreMetrics {
                 &progress.rounds,
             ),
             (
+                "store_rounds_on_data_threads",
+                "Commit rounds that a data thread wrote itself, because the disk was quick",
+                &progress.rounds_of_submitters,
+            ),
+            (
                 "store_batches",
                 "Batches that were written",
                 &progress.batches,

@@ -1,8 +1,8 @@
 //! What steps the copies of one data thread: take what waits, step, carry out the effects. What is decided is decided in
 //! `protocol::copies`, which the simulator's processes drive as well.
 //!
-//! All batches of one turn go to the writer together, all messages to a peer together. No effect waits for another. The thread's
-//! connections are read between two turns, and a turn that has much to do lets them in now and then.
+//! All batches of one turn are written together, by this thread while the disk is quick, and all messages to a peer go together. The
+//! thread's connections are read between two turns, and a turn that has much to do lets them in now and then.
 
 mod commands;
 mod effects;
@@ -147,16 +147,29 @@ impl Driver {
         while !stop {
             self.next_commands(&mut commands, rest.as_mut()).await;
             self.begin_slice();
-            for command in commands.drain(..) {
-                stop |= matches!(command, Command::Stop);
-                self.handle(command);
-                self.let_others_in().await;
-            }
+            stop = self.handle_all(&mut commands).await;
             if clock::now() >= self.next_tick {
                 self.tick().await;
             }
+            if self.awaited && !stop {
+                // This thread may wait for the sync. Answers and records go out before it, and what has come meanwhile shares it.
+                yield_now().await;
+                self.mailbox.take(&mut commands);
+                stop = self.handle_all(&mut commands).await;
+            }
             self.flush();
         }
+    }
+
+    /// True: one of them is to stop.
+    async fn handle_all(&mut self, commands: &mut Vec<Command>) -> bool {
+        let mut stop = false;
+        for command in commands.drain(..) {
+            stop |= matches!(command, Command::Stop);
+            self.handle(command);
+            self.let_others_in().await;
+        }
+        stop
     }
 
     /// Everything that waits, or nothing when it is time to look at the copies.

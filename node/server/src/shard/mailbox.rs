@@ -72,6 +72,11 @@ impl<T> Mailbox<T> {
         Poll::Ready(())
     }
 
+    /// The same without waiting for the first.
+    pub fn take(&self, into: &mut Vec<T>) {
+        std::mem::swap(&mut self.0.lock().items, into);
+    }
+
     /// Nobody reads any more.
     pub fn close(&self) {
         let mut waiting = self.0.lock();

@@ -1,14 +1,13 @@
-//! From the protocol's batches to one RocksDB batch, and from RocksDB's errors to what a caller can act on.
+//! From the protocol's batches to one RocksDB batch.
 
 use super::dedup_memtable::DedupFlush;
-use super::keys::{self, Family, KeyRange, StoreKey};
+use super::keys::{self, Family, KeyRange};
 use super::open::Database;
 use super::recent_objects;
 use super::writer::WriteFailure;
 use bytes::Bytes;
-use rocksdb::{ErrorKind, FlushOptions, WriteBatch, WriteOptions};
+use rocksdb::WriteBatch;
 use std::sync::atomic::Ordering::Relaxed;
-use understudy_proto::failure::Reason;
 use understudy_proto::{RequestId, ShardId};
 use understudy_protocol::dedup::DedupEntry;
 use understudy_protocol::features::Feature;
@@ -95,7 +94,7 @@ impl Database {
             }
         }
         let risen = self.put_level(&mut out);
-        self.sync(out)?;
+        self.sync(out, risen.unwrap_or(self.feature_level()))?;
         if let Some(risen) = risen {
             self.level_is_kept(risen);
         }
@@ -127,34 +126,11 @@ impl Database {
         }
     }
 
-    fn sync(&self, mut out: WriteBatch) -> Result<(), WriteFailure> {
-        if out.is_empty() {
-            let probe = keys::store(StoreKey::Probe);
-            out.put_cf(self.family(Family::Meta), probe, b"");
-        }
-        let mut options = WriteOptions::default();
-        options.set_sync(true);
-        self.db.write_opt(out, &options).map_err(|e| classify(&e))?;
-        self.reached.write(self.db.latest_sequence_number());
-        Ok(())
-    }
-
     /// Whether copies were dropped since this was asked last, and their remains may leave the memory: not on a disk without room.
     pub(super) fn takes_dropped(&self) -> bool {
         self.dropped.load(Relaxed)
             && self.fits(self.compaction_bytes)
             && self.dropped.swap(false, Relaxed)
-    }
-
-    /// Begins to move what is in memory into tables, so that the logs of it can go.
-    pub(super) fn begin_flush(&self) {
-        let mut begin = FlushOptions::default();
-        begin.set_wait(false);
-        for family in Family::ALL {
-            if let Err(error) = self.db.flush_cf_opt(self.family(family), &begin) {
-                tracing::warn!(%error, "the store's memory cannot be flushed now");
-            }
-        }
     }
 
     /// Writes what the check at start repairs, durable when it returns. Only before there is a [`super::Writer`].
@@ -296,21 +272,5 @@ impl Database {
     fn delete_range(&self, family: Family, range: &KeyRange, out: &mut WriteBatch) {
         out.delete_range_cf(self.family(family), &range.from, &range.to);
         self.dead.note(family, range.clone());
-    }
-}
-
-/// What a failed write means. A full disk gets room again; everything else is final for this process: after a failed sync
-/// nobody knows what the disk holds.
-fn classify(error: &rocksdb::Error) -> WriteFailure {
-    let text = error.to_string();
-    let full = ["No space left", "Disk quota exceeded", "Space limit"];
-    let reason = match error.kind() {
-        ErrorKind::Corruption => Reason::StorageCorrupt,
-        _ if full.iter().any(|sign| text.contains(sign)) => Reason::StorageFull,
-        _ => Reason::StorageFailed,
-    };
-    WriteFailure {
-        reason,
-        message: text,
     }
 }

@@ -58,6 +58,8 @@ pub enum StoreKey {
     Probe = 2,
     /// The store id that these files were made for, 16 bytes.
     Id = 3,
+    /// The mark after the last frame of the journal that is taken in (`journal/frame.rs`).
+    Journal = 4,
 }
 
 /// Ids are counted up from here.

@@ -3,7 +3,8 @@
 //! ```text
 //! <data>/store.lock        held (flock) by the process that has the store open; it has the process id
 //! <data>/store/            RocksDB
-//! <data>/store/REACHED     how much of the store is known to be on disk
+//! <data>/store/journal.*   the writes that RocksDB has not flushed yet, from format 10 on (`journal/mod.rs`)
+//! <data>/store/REACHED     before format 10: how much of RocksDB's log is known to be on disk
 //! <data>/store/DAMAGED     exists while the store has a block that cannot be read
 //! <data>/store.creating/   a store that is not complete yet; removed at the next start
 //! <data>/store.damaged-N/  a store that was set aside; its file SET-ASIDE has the store id and the reason
@@ -15,20 +16,23 @@
 
 use super::damage;
 use super::dedup_memtable::DedupMemtable;
+use super::durability::Durability;
 use super::feature_level::StoredLevel;
 use super::keys::{self, Family, StoreKey};
 use super::recent_objects::RecentObjects;
 use super::reclaim::Dead;
 use super::room::Gauge;
 use super::tuning::{DEFAULT_FAMILY, Memory, db_options, families};
-use crate::wal::{self, Reached, Unfit};
+use crate::wal::{self, Unfit};
 use bytes::Bytes;
-use rocksdb::{Cache, DB, WriteBufferManager, WriteOptions};
+use parking_lot::Mutex;
+use rocksdb::{Cache, DB, WriteBatch, WriteBufferManager, WriteOptions};
 use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use understudy_proto::failure::Reason;
 use understudy_proto::{StoreId, Version};
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::store::Meta;
@@ -38,7 +42,7 @@ use understudy_protocol::store::Meta;
 pub struct Options {
     /// Memory for blocks read, filters, indexes and memtables together.
     pub cache_bytes: usize,
-    /// The memtables' part of it; beyond it the fullest is flushed.
+    /// The memtables' part of it; beyond it they are flushed.
     pub write_buffer_bytes: usize,
     pub open_files: i32,
     /// Room on the disk that is kept for flushes and compactions; a write that would use it up waits as on a full disk.
@@ -80,7 +84,9 @@ pub struct Database {
     pub(super) dropped: AtomicBool,
     /// About what one compaction takes for a while.
     pub(super) compaction_bytes: u64,
-    pub(super) reached: Reached,
+    pub(super) durability: Mutex<Durability>,
+    /// At this length a file of the journal is full: memory is flushed about when it would be anyway.
+    pub(super) journal_file_bytes: u64,
     /// As in [`Database::damage`].
     pub(super) damage: Option<String>,
     pub(super) level: StoredLevel,
@@ -177,10 +183,13 @@ impl Database {
         let (meta, key) = (self.family(Family::Meta), keys::store(StoreKey::Id));
         let found = self.db.get_cf(meta, key).map_err(|e| from_rocksdb(&e))?;
         let Some(found) = found else {
-            let mut synced = WriteOptions::default();
-            synced.set_sync(true);
-            let written = self.db.put_cf_opt(meta, key, store.to_bytes(), &synced);
-            return written.map_err(|e| from_rocksdb(&e));
+            let mut out = WriteBatch::default();
+            out.put_cf(meta, key, store.to_bytes());
+            let written = self.sync(out, self.level.kept());
+            return written.map_err(|failure| match failure.reason {
+                Reason::StorageCorrupt => OpenError::Damaged(failure.message),
+                _ => OpenError::Io(failure.message),
+            });
         };
         match StoreId::from_slice(&found) {
             Some(found) if found == store => Ok(()),
@@ -361,10 +370,10 @@ fn open_folder(folder: &Path, options: &Options, lock: File) -> Result<Database,
     let families = families(&memory, damage.is_none());
     let db =
         DB::open_cf_descriptors(&db_options, folder, families).map_err(|e| from_rocksdb(&e))?;
-    let reached = logs.opened(db.latest_sequence_number()).map_err(unfit)?;
-    Ok(Database {
+    let database = Database {
         db,
-        reached,
+        durability: Mutex::new(Durability::Unknown),
+        journal_file_bytes: options.write_buffer_bytes as u64 / 2,
         level: StoredLevel::default(),
         recent_objects: RecentObjects::new(options.cache_bytes / HOT_PART),
         dedup_memtable: DedupMemtable::default(),
@@ -377,7 +386,13 @@ fn open_folder(folder: &Path, options: &Options, lock: File) -> Result<Database,
         damage,
         compaction_bytes: 2 * options.write_buffer_bytes as u64,
         _lock: lock,
-    })
+    };
+    // A later version's journal is not for this one to read.
+    if let Err(later @ OpenError::Format { .. }) = database.check_format() {
+        return Err(later);
+    }
+    database.recover(logs)?;
+    Ok(database)
 }
 
 /// Exactly the families of the catalogue, beside RocksDB's own `default`, which stays empty.
@@ -399,18 +414,18 @@ fn sync_folder(folder: &Path) -> io::Result<()> {
     File::open(folder)?.sync_all()
 }
 
-fn io_error(doing: &str, error: &io::Error) -> OpenError {
+pub(super) fn io_error(doing: &str, error: &io::Error) -> OpenError {
     OpenError::Io(format!("{doing}: {error}"))
 }
 
-fn unfit(why: Unfit) -> OpenError {
+pub(super) fn unfit(why: Unfit) -> OpenError {
     match why {
         Unfit::Damaged(why) => OpenError::Damaged(why),
         Unfit::Io(error) => io_error("put its write-ahead log in order", &error),
     }
 }
 
-fn from_rocksdb(error: &rocksdb::Error) -> OpenError {
+pub(super) fn from_rocksdb(error: &rocksdb::Error) -> OpenError {
     match error.kind() {
         // A missing file is reported as an I/O error or as an argument.
         rocksdb::ErrorKind::Corruption | rocksdb::ErrorKind::InvalidArgument => {

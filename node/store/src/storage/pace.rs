@@ -32,6 +32,9 @@ pub(super) struct Pace {
     /// How long a round waits for those who were answered by the last one: as long as the last sync took. What comes in that time
     /// would else wait for the rest of a sync and a whole one more.
     pub gather: Duration,
+    /// Rounds since one was quick, and since one stalled.
+    since_quick: u32,
+    since_stall: u32,
 }
 
 impl Default for Pace {
@@ -41,6 +44,8 @@ impl Default for Pace {
             rate: None,
             unseen_bytes: 0,
             gather: Duration::ZERO,
+            since_quick: u32::MAX,
+            since_stall: u32::MAX,
         }
     }
 }
@@ -65,6 +70,15 @@ const GATHER_MAX: Duration = Duration::from_millis(5);
 /// Smaller rounds would not be faster.
 const ROUND_BYTES_MIN: usize = 256 * 1024;
 
+/// A disk is quick if one of so many rounds took no longer: the others may have waited for a processor, or for a file to grow.
+const QUICK: Duration = Duration::from_micros(300);
+const QUICK_AMONG: u32 = 16;
+/// And if none of so many took this long.
+const STALL: Duration = Duration::from_millis(20);
+const STALL_AMONG: u32 = 1_024;
+/// A larger round is not quick on any disk.
+const QUICK_BYTES_MAX: usize = 256 * 1024;
+
 /// So much cannot bring RocksDB from no backlog to a large one, and looking takes longer than a small write.
 const LOOK_BYTES: usize = 1 << 20;
 
@@ -77,6 +91,12 @@ impl Pace {
     /// Above it `has_room` says no: what waits is written within a second.
     pub fn queue_bytes(&self) -> usize {
         WRITER_QUEUE_BYTES_MAX.min(self.in_part(1))
+    }
+
+    /// Whether a round of so many bytes will likely be over before it would pay to wake another thread for it.
+    pub fn is_quick(&self, bytes: usize) -> bool {
+        let disk = self.since_quick < QUICK_AMONG && self.since_stall >= STALL_AMONG;
+        disk && self.rate.is_none() && bytes <= QUICK_BYTES_MAX
     }
 
     /// What the rate allows in a part of a second.
@@ -93,6 +113,9 @@ impl Pace {
         };
         self.synced_bytes = next.clamp(ROUND_BYTES_MIN, COMMIT_ROUND_BYTES_MAX);
         self.gather = took.min(GATHER_MAX);
+        let count = |since: u32, now: bool| if now { 0 } else { since.saturating_add(1) };
+        self.since_quick = count(self.since_quick, took <= QUICK);
+        self.since_stall = count(self.since_stall, took >= STALL);
         self.unseen_bytes += bytes;
         self.rate.is_some() || self.unseen_bytes >= LOOK_BYTES
     }
@@ -147,7 +170,7 @@ impl Database {
         Family::ALL.map(of).into_iter().sum()
     }
 
-    fn numbers(&self, name: &str) -> [u64; Family::ALL.len()] {
+    pub(super) fn numbers(&self, name: &str) -> [u64; Family::ALL.len()] {
         let of = |family| self.property(family, name).trim().parse::<u64>();
         Family::ALL.map(|family| of(family).unwrap_or(0))
     }

@@ -8,6 +8,8 @@ use understudy_protocol::time::Instant;
 pub struct Progress {
     /// Rounds that had batches.
     pub rounds: AtomicU64,
+    /// Those of them that a submitter wrote on its own thread.
+    pub rounds_of_submitters: AtomicU64,
     pub batches: AtomicU64,
     /// Records appended.
     pub records: AtomicU64,

@@ -4,6 +4,8 @@
 //! many wait, those who were just answered have a moment to ask again.
 //!
 //! That moment is as long as the last sync took, but at most 5 ms.
+//!
+//! One round is under way at a time. The writer's thread takes it, or on a quick disk the submitter that waits for it.
 
 use super::pace::Pace;
 use super::writer::{Report, Sink, State, WriteFailure};
@@ -48,9 +50,30 @@ impl Round {
     }
 }
 
+/// While somebody has it, nobody else gets a round.
+pub(super) struct Turn<'a>(&'a Queue);
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        let mut inner = self.0.lock();
+        inner.writing = false;
+        self.0.wake(&inner);
+    }
+}
+
+/// Who is to write what is pushed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Urgency {
+    /// Nobody waits for it.
+    Background,
+    Awaited,
+    /// The same, and the caller writes it if that is quick.
+    Here,
+}
+
 /// What the writer's thread is to do next.
-pub(super) enum Next {
-    Write(Round),
+pub(super) enum Next<'a> {
+    Write(Round, Turn<'a>),
     /// Nothing waits; look at the disk again.
     Look,
     Stop,
@@ -72,6 +95,10 @@ struct Inner {
     /// So many may be under way at once: those of the last round, whoever waited for them may ask again, and those that came while
     /// it was written.
     crowd: usize,
+    /// Somebody has the [`Turn`].
+    writing: bool,
+    /// How many rounds were taken.
+    rounds: u64,
     probe: bool,
     stop: bool,
     state: State,
@@ -89,6 +116,8 @@ enum WakeOn {
     Batch,
     /// So many that are waited for, or as much as a round takes.
     Crowd(usize),
+    /// The end of a submitter's round.
+    Turn,
     Stop,
 }
 
@@ -109,8 +138,12 @@ impl Queue {
         origin
     }
 
-    /// `awaited`: somebody waits for them.
-    pub fn push(&self, batches: Vec<QueuedBatch>, awaited: bool) -> Result<usize, WriteFailure> {
+    /// Gives the bytes that wait, and the round that the caller is to write.
+    pub fn push(
+        &self,
+        batches: Vec<QueuedBatch>,
+        urgency: Urgency,
+    ) -> Result<(usize, Option<(Round, Turn<'_>)>), WriteFailure> {
         let mut inner = self.lock();
         if let State::Failed(failure) = &inner.state {
             return Err(failure.clone());
@@ -122,10 +155,17 @@ impl Queue {
             });
         }
         inner.bytes += batches.iter().map(|waiting| waiting.bytes).sum::<usize>();
-        inner.came += if awaited { batches.len() } else { 0 };
+        if urgency != Urgency::Background {
+            inner.came += batches.len();
+        }
         inner.waiting.extend(batches);
+        let bytes = inner.bytes;
+        let is_free = !inner.writing && inner.state == State::Writing;
+        if urgency == Urgency::Here && is_free && inner.pace.is_quick(bytes) {
+            return Ok((bytes, Some((inner.take_round(), Turn(self)))));
+        }
         self.wake(&inner);
-        Ok(inner.bytes)
+        Ok((bytes, None))
     }
 
     pub fn has_room(&self, origin: &Origin) -> bool {
@@ -153,18 +193,26 @@ impl Queue {
     }
 
     /// Waits for something to do, at most so long. What was submitted before a stop is still written.
-    pub fn next(&self, patience: Duration) -> Next {
+    pub fn next(&self, patience: Duration) -> Next<'_> {
         let mut inner = self.lock();
         self.sleep(&mut inner, WakeOn::Batch, patience);
+        let rounds = inner.rounds;
         if !inner.waiting.is_empty() && self.sleep(&mut inner, WakeOn::Crowd(1), BACKGROUND_MAX) {
             let (crowd, gather) = (inner.crowd, inner.pace.gather);
             self.sleep(&mut inner, WakeOn::Crowd(crowd), gather);
         }
-        if inner.waiting.is_empty() && !inner.probe {
+        if !self.sleep(&mut inner, WakeOn::Turn, patience) {
+            return Next::Look;
+        }
+        if matches!(inner.state, State::Failed(_)) {
+            return Next::Stop;
+        }
+        // A submitter took what this thread had waited with. What came since has its own time.
+        let is_new = inner.rounds != rounds && !inner.has(WakeOn::Crowd(1));
+        if is_new || inner.waiting.is_empty() && !inner.probe {
             return if inner.stop { Next::Stop } else { Next::Look };
         }
-        inner.probe = false;
-        Next::Write(inner.take_round())
+        Next::Write(inner.take_round(), Turn(self))
     }
 
     /// Waits for the time to try again; `true`: the writer is to stop instead. `probe`: a probe is asked for.
@@ -180,7 +228,7 @@ impl Queue {
     /// Tells every submitter, when it is a change.
     pub fn set_state(&self, state: State) {
         let mut inner = self.lock();
-        if inner.state == state {
+        if inner.state == state || matches!(inner.state, State::Failed(_)) {
             return;
         }
         inner.state = state.clone();
@@ -257,6 +305,10 @@ impl Queue {
         inner.bytes
     }
 
+    pub fn pace(&self) -> Pace {
+        self.lock().pace
+    }
+
     pub fn set_pace(&self, pace: Pace) {
         self.lock().pace = pace;
     }
@@ -301,6 +353,7 @@ impl Inner {
             WakeOn::Crowd(count) => {
                 is_called || self.came >= count || self.bytes >= self.pace.round_bytes()
             }
+            WakeOn::Turn => !self.writing,
             WakeOn::Stop => self.stop,
         }
     }
@@ -308,6 +361,8 @@ impl Inner {
     /// The oldest batches, as many as fit a round and at least one. On a full disk that one alone: it may have to wait, and the
     /// others not.
     fn take_round(&mut self) -> Round {
+        (self.writing, self.probe) = (true, false);
+        self.rounds += 1;
         let alone = self.state == State::Full;
         let mut round = Round::default();
         while let Some(next) = self.waiting.front() {
@@ -360,12 +415,16 @@ mod tests {
             },
             bytes: 1,
         };
-        queue.push(vec![waiting], awaited).expect("it is open");
+        let urgency = match awaited {
+            true => Urgency::Awaited,
+            false => Urgency::Background,
+        };
+        queue.push(vec![waiting], urgency).expect("it is open");
     }
 
     fn round(queue: &Queue) -> usize {
         match queue.next(LONG) {
-            Next::Write(round) => round.batches.len(),
+            Next::Write(round, _) => round.batches.len(),
             Next::Look | Next::Stop => panic!("something waits"),
         }
     }

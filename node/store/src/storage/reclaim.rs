@@ -1,11 +1,12 @@
 //! Getting room back: while the disk has little, what is dead leaves RocksDB's files at once, not when RocksDB gets round to it.
 //!
-//! Two things hold room that nobody needs. A write-ahead log stays as long as any family has something in memory from its time:
-//! flushing all of them lets it go. And what was deleted or trimmed stays in the tables until they are compacted. Both take room
+//! Two things hold room that nobody needs. The journal, or RocksDB's log, has what is in memory: a flush lets it go.
+//! And what was deleted or trimmed stays in the tables until they are compacted. Both take room
 //! before they give any, so each is done only where that is there, and only where something died.
 
 use super::keys::{Family, KeyRange};
 use super::open::Database;
+use crate::journal;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -125,19 +126,11 @@ impl Database {
         let compacts = self.damage().is_none() && self.fits(self.compaction_bytes);
         let logs = self.logs_bytes();
         let dies = compacts && !self.dead.is_empty();
-        if logs >= LOGS_BYTES_MIN || dies {
-            // The small ones first: they hold old logs for next to nothing.
-            for family in [
-                Family::Meta,
-                Family::Orphans,
-                Family::Dedup,
-                Family::Log,
-                Family::Objects,
-            ] {
-                if !stop() && !self.flush_if_it_fits(family) {
-                    return Pass::Refused;
-                }
-            }
+        if (logs >= LOGS_BYTES_MIN || dies) && !stop() && !self.flush_if_it_fits() {
+            return Pass::Refused;
+        }
+        if let Err(error) = self.shrink_journal() {
+            tracing::warn!(%error, "the journal cannot be made shorter");
         }
         if !dies {
             // RocksDB compacts by itself, too, in its own time.
@@ -158,17 +151,15 @@ impl Database {
     }
 
     /// What is in memory is written once more before its log goes. False: it was refused.
-    fn flush_if_it_fits(&self, family: Family) -> bool {
-        let handle = self.family(family);
-        let in_memory = "rocksdb.cur-size-all-mem-tables";
-        let in_memory = self.db.property_int_value_cf(handle, in_memory);
-        if !self.fits(in_memory.ok().flatten().unwrap_or(0)) {
+    fn flush_if_it_fits(&self) -> bool {
+        let in_memory = self.numbers("rocksdb.cur-size-all-mem-tables");
+        if !self.fits(in_memory.iter().sum()) {
             return true;
         }
-        let flushed = self.db.flush_cf(handle);
+        let flushed = self.flush(true);
         if let Err(error) = &flushed {
             // The full disk is told elsewhere.
-            tracing::debug!(family = family.name(), %error, "memory could not be flushed to make room");
+            tracing::debug!(%error, "memory could not be flushed to make room");
         }
         flushed.is_ok()
     }
@@ -178,9 +169,11 @@ impl Database {
         self.disk_room().is_ok_and(|room| room.free > bytes)
     }
 
-    /// What the write-ahead logs take on the disk.
+    /// What the journal and RocksDB's logs take on the disk.
     fn logs_bytes(&self) -> u64 {
-        self.bytes_of(|path| path.extension().is_some_and(|end| end == "log"))
+        self.bytes_of(|path| {
+            journal::is_file(path) || path.extension().is_some_and(|end| end == "log")
+        })
     }
 
     /// What all of the store takes there.

@@ -49,6 +49,8 @@ pub(super) fn db_options(options: &Options, memory: &Memory) -> rocksdb::Options
     // A write-ahead log that is missing or shorter than it was when it was closed is damage.
     db.set_track_and_verify_wals_in_manifest(true);
     db.set_paranoid_checks(true);
+    // Beside the journal RocksDB keeps no log, and its files have to be of one moment (`durability.rs`).
+    db.set_atomic_flush(true);
     db.set_write_buffer_manager(&memory.write_buffers);
     // A family that is rarely written keeps old logs alive; beyond this it is flushed. It bounds a restart, too.
     db.set_max_total_wal_size(2 * options.write_buffer_bytes as u64);
@@ -119,8 +121,9 @@ impl Shape {
                 bloom: true,
                 appended: false,
             },
+            // A full memtable has all families flushed, and `in_sync` shards write their meta with every commit.
             Family::Orphans | Family::Meta => Shape {
-                memtable_bytes: MIB,
+                memtable_bytes: 4 * MIB,
                 block_bytes: 4 * 1024,
                 bloom: false,
                 appended: false,

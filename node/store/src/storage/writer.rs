@@ -1,4 +1,7 @@
-//! Group commit: one thread writes the batches of all shards that wait as one RocksDB batch with one sync.
+//! Group commit: the batches of all shards that wait are written as one, with one sync.
+//!
+//! While the disk is quick (`pace`), the submitter that waits for them does it: to wake the writer's thread and be woken by it would cost
+//! more than the wait. Everything else is for that thread: a slow or full disk, large rounds, probes, and what nobody waits for.
 //!
 //! Batches become durable in the order in which they were submitted. A full disk holds the queue and is tried again, in
 //! the same order; any other failed write is final: from then on nothing is written or reported by this process, because
@@ -8,7 +11,7 @@ use super::commit;
 use super::open::Database;
 use super::pace::Pace;
 use super::progress::Progress;
-use super::queue::{Next, Origin, Queue, QueuedBatch, Round};
+use super::queue::{Next, Origin, Queue, QueuedBatch, Round, Urgency};
 use super::reclaim::Reclaimer;
 use super::room::Share;
 use crate::panics::Panics;
@@ -23,7 +26,7 @@ use understudy_proto::failure::Reason;
 use understudy_protocol::store::{Batch, StoreChange};
 use understudy_protocol::time::{Duration as Length, Instant};
 
-/// Where a submitter's reports go. Called on the writer's thread: hand it on and return, never wait.
+/// Where a submitter's reports go. Called on the thread that wrote: hand it on and return, never wait.
 pub trait Sink: Send + Sync {
     fn report(&self, report: Report);
 }
@@ -200,24 +203,32 @@ impl Submitter {
     /// Hands batches over; each is reported by its number when it is durable. Returns at once. An error: the writer failed
     /// before, the batches are not taken, and no later ones will be.
     pub fn submit(&self, batches: Vec<Batch>) -> Result<(), WriteFailure> {
-        self.hand_over(batches, true)
+        self.hand_over(batches, Urgency::Awaited)
+    }
+
+    /// The same, but while the disk is quick this thread writes them, and they are reported before it returns.
+    pub fn submit_or_write(&self, batches: Vec<Batch>) -> Result<(), WriteFailure> {
+        self.hand_over(batches, Urgency::Here)
     }
 
     /// The same for batches for which nobody waits: they go with the next ones that are waited for, or by themselves after some
     /// milliseconds.
     pub fn submit_in_background(&self, batches: Vec<Batch>) -> Result<(), WriteFailure> {
-        self.hand_over(batches, false)
+        self.hand_over(batches, Urgency::Background)
     }
 
-    fn hand_over(&self, batches: Vec<Batch>, awaited: bool) -> Result<(), WriteFailure> {
+    fn hand_over(&self, batches: Vec<Batch>, urgency: Urgency) -> Result<(), WriteFailure> {
         let waiting = |batch| QueuedBatch {
             origin: self.origin.clone(),
             bytes: commit::weight(&batch),
             batch,
         };
         let batches: Vec<QueuedBatch> = batches.into_iter().map(waiting).collect();
-        let queued = self.shared.queue.push(batches, awaited)?;
+        let (queued, taken) = self.shared.queue.push(batches, urgency)?;
         self.shared.note_queued(queued as u64);
+        if let Some((round, _turn)) = taken {
+            self.shared.round_of_submitter(round);
+        }
         Ok(())
     }
 
@@ -235,14 +246,13 @@ impl Submitter {
 impl Shared {
     fn run(&self) {
         self.look_at_room();
-        let mut pace = Pace::default();
         let mut flushed = ((self.clock)(), 0);
         loop {
             self.flush_now_and_then(&mut flushed);
             match self.queue.next(LOOK_INTERVAL) {
                 Next::Stop => return,
                 Next::Look => self.look_at_room(),
-                Next::Write(round) => match self.round(&round, &mut pace) {
+                Next::Write(round, _turn) => match self.round(&round) {
                     Ok(()) => {}
                     Err(failure) if failure.reason == Reason::StorageFull => return,
                     Err(failure) => return self.queue.set_state(State::Failed(failure)),
@@ -251,19 +261,46 @@ impl Shared {
         }
     }
 
-    fn round(&self, round: &Round, pace: &mut Pace) -> Result<(), WriteFailure> {
+    fn round(&self, round: &Round) -> Result<(), WriteFailure> {
         let before = self.progress.sync_us.load(Relaxed);
         self.commit(round)?;
-        self.report(round);
         if round.batches.is_empty() {
             return Ok(());
         }
+        let mut pace = self.finish(round, before);
+        self.hold_back(round.bytes as f64, &mut pace)
+    }
+
+    /// Tried once: to wait for room is for the writer's thread.
+    fn round_of_submitter(&self, round: Round) {
+        let before = self.progress.sync_us.load(Relaxed);
+        match self.try_commit(&round) {
+            Ok(()) => {
+                self.look_at_room();
+                self.progress.rounds_of_submitters.fetch_add(1, Relaxed);
+                self.finish(&round, before);
+            }
+            Err(failure) if failure.reason == Reason::StorageFull => {
+                self.queue.set_state(State::Full);
+                self.queue.put_back(round);
+            }
+            Err(failure) => {
+                self.progress.failures.fetch_add(1, Relaxed);
+                self.queue.set_state(State::Failed(failure));
+            }
+        }
+    }
+
+    /// Reports a round that is durable, and gives the pace after it. `before`: the time of all syncs until it began.
+    fn finish(&self, round: &Round, before: u64) -> Pace {
+        self.report(round);
         let took = self.progress.sync_us.load(Relaxed) - before;
+        let mut pace = self.queue.pace();
         if pace.on_round(round.bytes, Duration::from_micros(took)) {
             pace.see(self.database.backlog());
         }
-        self.queue.set_pace(*pace);
-        self.hold_back(round.bytes as f64, pace)
+        self.queue.set_pace(pace);
+        pace
     }
 
     /// `last`: when, and how much had been written by then.

@@ -53,7 +53,7 @@ pub struct Mended {
 
 /// Puts the logs of a closed store in order. A folder without a store is none that is damaged.
 pub fn mend(folder: &Path) -> Result<Mended, Unfit> {
-    let note = reached::lock(folder)?;
+    let note = reached::lock(folder, reached::NAME)?;
     let noted = reached::read(&note)?;
     let end = match Manifest::find(folder)? {
         Some(manifest) => mend_logs(folder, manifest, noted)?,
@@ -69,18 +69,29 @@ pub fn mend(folder: &Path) -> Result<Mended, Unfit> {
 impl Mended {
     /// Compares the open store with what its logs held, and begins its note.
     pub fn opened(self, found: u64) -> Result<Reached, Unfit> {
-        let (folder, end) = (self.folder, self.end);
+        let end = self.end;
         if found < end {
             let why = format!("its logs came as far as {end} and it ends at {found}");
             return Err(Unfit::Damaged(why));
         }
+        self.begin_note(found)
+    }
+
+    /// The open store has the last write that its logs will ever get, and so all before it. Its sequence numbers go on without them, and
+    /// the note says nothing any more.
+    pub fn ended(self) -> Result<(), Unfit> {
+        self.begin_note(0).map(drop)
+    }
+
+    fn begin_note(self, durable: u64) -> Result<Reached, Unfit> {
+        let folder = self.folder;
         for entry in fs::read_dir(&folder)? {
             let path = entry?.path();
             if path.extension().is_some_and(|extension| extension == TORN) {
                 fs::remove_file(path)?;
             }
         }
-        Ok(Reached::begin(&folder, self.note, found)?)
+        Ok(Reached::begin(&folder, reached::NAME, self.note, durable)?)
     }
 }
 
@@ -215,7 +226,7 @@ fn write_again(file: &File, mut at: u64) -> io::Result<()> {
     }
 }
 
-fn is_for_want_of_room(error: &io::Error) -> bool {
+pub(crate) fn is_for_want_of_room(error: &io::Error) -> bool {
     let kind = error.kind();
     kind == io::ErrorKind::StorageFull || kind == io::ErrorKind::QuotaExceeded
 }

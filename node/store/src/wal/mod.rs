@@ -12,5 +12,6 @@ mod manifest;
 mod mend;
 mod reached;
 
+pub(crate) use mend::is_for_want_of_room;
 pub use mend::{Mended, Unfit, mark, mend};
 pub use reached::Reached;

@@ -20,7 +20,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
 /// In the store's folder, so that it is created, moved and discarded with it.
-const NAME: &str = "REACHED";
+pub(super) const NAME: &str = "REACHED";
 /// Far enough apart that a disk never writes two of them together.
 const PAGE: u64 = 4096;
 /// How often it is synced. A power cut that takes durable writes with it can go unnoticed for the last of them at most so long.
@@ -37,11 +37,11 @@ pub struct Reached {
 }
 
 /// Opens the note of a closed store, and makes an empty one where there is none.
-pub(super) fn lock(folder: &Path) -> io::Result<File> {
+pub(super) fn lock(folder: &Path, name: &str) -> io::Result<File> {
     fs::create_dir_all(folder)?;
     let mut options = File::options();
     options.create(true).read(true).write(true).truncate(false);
-    let file = options.open(folder.join(NAME))?;
+    let file = options.open(folder.join(name))?;
     flock(&file, FlockOperation::NonBlockingLockExclusive).map_err(|error| match error {
         Errno::WOULDBLOCK => io::Error::other("it is open already"),
         error => error.into(),
@@ -59,11 +59,26 @@ pub(super) fn read(file: &File) -> io::Result<Option<u64>> {
 }
 
 impl Reached {
+    /// What the note of that name says; `None`: nothing that reads.
+    pub(crate) fn noted(folder: &Path, name: &str) -> io::Result<Option<u64>> {
+        read(&lock(folder, name)?)
+    }
+
+    /// Begins the note of that name, of something that is durable up to here.
+    pub(crate) fn open(folder: &Path, name: &str, sequence: u64) -> io::Result<Reached> {
+        Reached::begin(folder, name, lock(folder, name)?, sequence)
+    }
+
     /// Begins the note of a store that is durable up to here. Where the disk has no room for it, it says less.
-    pub(super) fn begin(folder: &Path, file: File, sequence: u64) -> io::Result<Reached> {
+    pub(super) fn begin(
+        folder: &Path,
+        name: &str,
+        file: File,
+        sequence: u64,
+    ) -> io::Result<Reached> {
         let mut options = File::options();
         options.write(true).custom_flags(libc::O_DSYNC);
-        let synced = options.open(folder.join(NAME))?;
+        let synced = options.open(folder.join(name))?;
         for page in [1, 2] {
             let _ = synced.write_all_at(&encode(sequence), page * PAGE);
         }
@@ -132,7 +147,7 @@ mod tests {
     use super::*;
 
     fn begun(folder: &Path, sequence: u64) -> Reached {
-        Reached::begin(folder, lock(folder).unwrap(), sequence).unwrap()
+        Reached::open(folder, NAME, sequence).unwrap()
     }
 
     #[test]
@@ -159,10 +174,10 @@ mod tests {
     fn the_note_is_synced_by_itself() {
         let folder = tempfile::tempdir().unwrap();
         let reached = begun(folder.path(), 1);
-        assert!(lock(folder.path()).is_err(), "one process, one store");
+        assert!(lock(folder.path(), NAME).is_err(), "one process, one store");
         reached.write(5);
         drop(reached);
-        let file = lock(folder.path()).unwrap();
+        let file = lock(folder.path(), NAME).unwrap();
         while !(1..3).any(|page| read_page(&file, page).unwrap() == Some(5)) {
             std::thread::yield_now();
         }

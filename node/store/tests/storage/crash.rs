@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::store::Stored;
 use understudy_store::storage::{Database, Hook, Stage};
 
@@ -15,16 +16,20 @@ const STAGES: [Stage; 4] = [
     Stage::Written,
     Stage::Reported,
 ];
-/// Tells the child process what to do: the folder, the round and the stage at which it dies.
+/// Tells the child process what to do: the stage and the round at which it dies, the store's feature level, and the folder.
 const CHILD: &str = "UNDERSTUDY_TEST_STORAGE_CHILD";
 const BATCHES: u64 = 6;
 
 #[test]
 fn a_process_that_dies_at_any_boundary_leaves_whole_batches() {
-    for round in [1, 3, 6] {
+    let levels = [FeatureLevel::RELEASED, FeatureLevel::KNOWN];
+    for (level, round) in levels
+        .into_iter()
+        .flat_map(|it| [(it, 1), (it, 2), (it, 6)])
+    {
         for (at, stage) in STAGES.into_iter().enumerate() {
             let folder = tempfile::tempdir().unwrap();
-            let order = format!("{at} {round} {}", folder.path().display());
+            let order = format!("{at} {round} {level} {}", folder.path().display());
             let child = Command::new(std::env::current_exe().unwrap())
                 .args(["--exact", "crash::child", "--nocapture"])
                 .env(CHILD, order)
@@ -47,10 +52,11 @@ fn child() {
     let Ok(order) = std::env::var(CHILD) else {
         return;
     };
-    let mut order = order.splitn(3, ' ');
+    let mut order = order.splitn(4, ' ');
     let mut next = || order.next().unwrap();
     let stage = STAGES[next().parse::<usize>().unwrap()];
     let round: u64 = next().parse().unwrap();
+    let level = FeatureLevel(next().parse().unwrap());
     let folder = PathBuf::from(next());
     let rounds = AtomicU64::new(0);
     let hook: Hook = Arc::new(move |now| {
@@ -63,6 +69,7 @@ fn child() {
         Ok(())
     });
     let database = open(&folder);
+    database.raise_feature_level(level);
     let node = crate::world::Node::start(&database, hook);
     for batch in puts(SHARD, BATCHES - 1).1 {
         let number = batch.number;

@@ -188,8 +188,10 @@ fn a_damaged_record_takes_no_other_requests_entry_with_it() {
     for batch in puts(SHARD, 10).1 {
         killed.write(batch);
     }
+    // Out of the journal, into RocksDB's files.
+    let closed = killed.0.close();
     for (versions, vanish) in [(4..=4, false), (2..=6, false), (4..=5, true)] {
-        let folder = copied(killed.0.folder());
+        let folder = copied(closed.path());
         raw(folder.path(), |db| {
             let log = db.cf_handle("log").unwrap();
             for version in versions.clone() {

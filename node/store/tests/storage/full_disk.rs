@@ -1,10 +1,11 @@
 //! A disk that is really full: a small file system of its own, where the machine lets us mount one.
 
-use crate::world::{Node, SHARD, batch, open, puts, small};
+use crate::world::{Node, SHARD, batch, copied, open, puts, small};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::store::{Room, StoreChange, Stored};
 use understudy_store::storage::{Database, Hook, Options, Stage, State};
 
@@ -47,8 +48,41 @@ impl Drop for SmallDisk {
     }
 }
 
-fn started(data: &Path, options: &Options) -> (Arc<Database>, Node) {
-    let database = Arc::new(Database::open(data, options).unwrap());
+/// Runs a test with a store that writes to RocksDB's log, and with one that has a journal.
+macro_rules! with_log_and_journal {
+    ($($test:ident,)*) => {$(
+        mod $test {
+            use understudy_protocol::features::FeatureLevel;
+
+            #[test]
+            fn log() {
+                super::$test(FeatureLevel::RELEASED);
+            }
+
+            #[test]
+            fn journal() {
+                super::$test(FeatureLevel::KNOWN);
+            }
+        }
+    )*};
+}
+
+with_log_and_journal! {
+    below_its_reserve_the_store_says_so_and_goes_on_when_there_is_room,
+    a_disk_that_fills_up_during_a_write_loses_nothing,
+    a_little_room_is_enough_to_go_on,
+    what_is_dead_leaves_a_disk_that_is_full,
+    a_killed_store_opens_on_a_disk_without_any_room_but_for_a_manifest,
+}
+
+fn opened(data: &Path, options: &Options, level: FeatureLevel) -> Arc<Database> {
+    let database = Database::open(data, options).unwrap();
+    database.raise_feature_level(level);
+    Arc::new(database)
+}
+
+fn started(data: &Path, options: &Options, level: FeatureLevel) -> (Arc<Database>, Node) {
+    let database = opened(data, options, level);
     let node = Node::start(&database, Arc::new(|_| Ok(())));
     (database, node)
 }
@@ -66,8 +100,7 @@ fn filled_while_writing(disk: &Arc<SmallDisk>) -> (Arc<AtomicBool>, Hook) {
     (fill, hook)
 }
 
-#[test]
-fn below_its_reserve_the_store_says_so_and_goes_on_when_there_is_room() {
+fn below_its_reserve_the_store_says_so_and_goes_on_when_there_is_room(level: FeatureLevel) {
     let Some(disk) = SmallDisk::mount(64) else {
         return;
     };
@@ -75,7 +108,7 @@ fn below_its_reserve_the_store_says_so_and_goes_on_when_there_is_room() {
         reserve_bytes: 8 << 20,
         ..small()
     };
-    let (database, node) = started(&disk.data(), &options);
+    let (database, node) = started(&disk.data(), &options, level);
     let (history, mut batches) = puts(SHARD, 20);
     let late = batches.split_off(10);
     node.submitter.submit(batches).unwrap();
@@ -93,18 +126,17 @@ fn below_its_reserve_the_store_says_so_and_goes_on_when_there_is_room() {
     assert_eq!(last, history.records.last().cloned());
 }
 
-/// The room goes between the look at it and the write, so that RocksDB itself meets the full disk.
-#[test]
-fn a_disk_that_fills_up_during_a_write_loses_nothing() {
+/// The room goes between the look at it and the write, so that the write itself meets the full disk.
+fn a_disk_that_fills_up_during_a_write_loses_nothing(level: FeatureLevel) {
     let Some(disk) = SmallDisk::mount(256) else {
         return;
     };
     let disk = Arc::new(disk);
     let (fill, hook) = filled_while_writing(&disk);
-    let database = Arc::new(Database::open(&disk.data(), &small()).unwrap());
+    let database = opened(&disk.data(), &small(), level);
     let node = Node::start(&database, hook);
     let (mut history, batches) = puts(SHARD, 9);
-    // More than RocksDB has set aside for its log already.
+    // More than is set aside for the log already.
     let large = |n: u64| history.put(format!("large{n}"), vec![n as u8; 1 << 20]);
     let changes = (0..20).map(large);
     let late: Vec<_> = (11..)
@@ -128,8 +160,7 @@ fn a_disk_that_fills_up_during_a_write_loses_nothing() {
 }
 
 /// With a little room again RocksDB goes on, also while more is being looked for.
-#[test]
-fn a_little_room_is_enough_to_go_on() {
+fn a_little_room_is_enough_to_go_on(level: FeatureLevel) {
     const RESERVE: u64 = 32 << 20;
     let Some(disk) = SmallDisk::mount(256) else {
         return;
@@ -140,7 +171,7 @@ fn a_little_room_is_enough_to_go_on() {
         reserve_bytes: RESERVE,
         ..small()
     };
-    let database = Arc::new(Database::open(&disk.data(), &options).unwrap());
+    let database = opened(&disk.data(), &options, level);
     let node = Node::start(&database, hook);
     let (mut history, batches) = puts(SHARD, 1);
     node.submitter.submit(batches).unwrap();
@@ -170,8 +201,7 @@ fn noise(seed: u64) -> Vec<u8> {
 }
 
 /// Nothing but its own data fills the disk. What is deleted and trimmed then leaves it, without a write that asks for it.
-#[test]
-fn what_is_dead_leaves_a_disk_that_is_full() {
+fn what_is_dead_leaves_a_disk_that_is_full(level: FeatureLevel) {
     let Some(disk) = SmallDisk::mount(128) else {
         return;
     };
@@ -179,7 +209,7 @@ fn what_is_dead_leaves_a_disk_that_is_full() {
         reserve_bytes: 16 << 20,
         ..small()
     };
-    let (database, node) = started(&disk.data(), &options);
+    let (database, node) = started(&disk.data(), &options, level);
     let (mut history, batches) = puts(SHARD, 1);
     node.submitter.submit(batches).unwrap();
     let mut number = 2;
@@ -206,4 +236,25 @@ fn what_is_dead_leaves_a_disk_that_is_full() {
     let removed = batch(SHARD, number + 1, dead);
     node.submitter.submit(vec![removed]).unwrap();
     node.wait_for(&State::Writing);
+}
+
+fn a_killed_store_opens_on_a_disk_without_any_room_but_for_a_manifest(level: FeatureLevel) {
+    let Some(disk) = SmallDisk::mount(64) else {
+        return;
+    };
+    let folder = tempfile::tempdir().unwrap();
+    let (_database, node) = started(folder.path(), &small(), level);
+    let (mut history, batches) = puts(SHARD, 1);
+    node.submitter.submit(batches).unwrap();
+    node.wait_persisted(SHARD, 2);
+    let large = batch(SHARD, 3, history.put("large", noise(1)[..500_000].to_vec()));
+    node.submitter.submit(vec![large]).unwrap();
+    node.wait_persisted(SHARD, 3);
+    let mut copy = Command::new("cp");
+    let killed = copied(folder.path());
+    copy.arg("-r").arg(killed.path()).arg(disk.data());
+    assert!(copy.status().unwrap().success());
+    disk.fill(200_000);
+    let records = open(&disk.data()).records(SHARD, 0, 1.into(), usize::MAX);
+    assert!(records.unwrap() == history.records);
 }

@@ -5,6 +5,7 @@ mod crash;
 mod damage;
 mod dropped;
 mod full_disk;
+mod journal;
 mod large_files;
 mod power_cut;
 mod saved;

@@ -212,7 +212,7 @@ impl Store for Disk {
     }
 }
 
-/// A store that leaves dedup entries to its logs, and whose process is killed instead of closing it.
+/// A store of the newest format, whose process is killed instead of closing it.
 pub struct Killed(pub Disk);
 
 impl Killed {
@@ -255,14 +255,19 @@ impl Store for Killed {
 
 /// A copy of a data folder.
 pub fn copied(folder: &Path) -> TempDir {
-    let copy = tempfile::tempdir().unwrap();
-    std::fs::create_dir(copy.path().join("store")).unwrap();
-    for file in std::fs::read_dir(folder.join("store")).unwrap() {
-        let from = file.unwrap().path();
-        let to = copy.path().join("store").join(from.file_name().unwrap());
-        std::fs::copy(&from, to).unwrap();
+    try_copy(folder).unwrap()
+}
+
+/// An error: a file went meanwhile.
+pub fn try_copy(folder: &Path) -> std::io::Result<TempDir> {
+    let copy = tempfile::tempdir()?;
+    std::fs::create_dir(copy.path().join("store"))?;
+    for file in std::fs::read_dir(folder.join("store"))? {
+        let file = file?;
+        let to = copy.path().join("store").join(file.file_name());
+        std::fs::copy(file.path(), to)?;
     }
-    copy
+    Ok(copy)
 }
 
 /// Replaces a disk by what is made of it; in between an empty one stands in its place.

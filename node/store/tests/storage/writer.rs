@@ -373,3 +373,127 @@ fn a_higher_feature_level_is_kept_with_the_next_round() {
     let folder = disk.close();
     assert_eq!(open(folder.path()).feature_level(), known);
 }
+
+/// By which every sync takes as many microseconds as the number says.
+fn syncs_take(us: &Arc<AtomicU64>) -> Clock {
+    let (us, now) = (us.clone(), AtomicU64::new(1));
+    Arc::new(move || Instant(now.fetch_add(us.load(Relaxed), Relaxed)))
+}
+
+/// Writes as a data thread does, and says whether this thread did it.
+fn writes_itself(node: &Node, batch: Batch) -> bool {
+    let count = || node.writer.progress().rounds_of_submitters.load(Relaxed);
+    let (before, shard, number) = (count(), batch.shard, batch.number);
+    node.submitter.submit_or_write(vec![batch]).unwrap();
+    node.wait_persisted(shard, number);
+    count() > before
+}
+
+/// On a disk whose syncs take no time, after so many empty batches of another shard that the writer knows it.
+fn on_a_quick_disk(folder: &Path, us: &Arc<AtomicU64>, hook: Hook) -> (Arc<Database>, Node) {
+    let database = open(folder);
+    database.raise_feature_level(FeatureLevel::KNOWN);
+    let writer = Writer::start_with_hook(database.clone(), syncs_take(us), hook);
+    let (submitter, reports) = submitter(&writer);
+    let node = Node {
+        submitter,
+        reports,
+        writer,
+    };
+    assert!(is_quick_again(&node));
+    (database, node)
+}
+
+fn is_quick_again(node: &Node) -> bool {
+    // The writer's thread may not have ended its turn when the next batch comes.
+    (1..2_000).any(|number| writes_itself(node, batch(ShardId(99), number, vec![])))
+}
+
+#[test]
+fn a_submitter_writes_only_what_is_small_and_only_while_the_disk_is_quick() {
+    let (folder, us) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(0)));
+    let (_, node) = on_a_quick_disk(folder.path(), &us, Arc::new(|_| Ok(())));
+    let mut history = History::new(SHARD);
+    assert!(writes_itself(&node, batch(SHARD, 1, history.start_epoch())));
+    let large = history.put("k", vec![7; 1 << 20]);
+    assert!(!writes_itself(&node, batch(SHARD, 2, large)));
+    let itself = |count: u64| {
+        let one = |number: &u64| writes_itself(&node, batch(ShardId(98), *number, vec![]));
+        (1..=count).filter(one).count()
+    };
+    assert!(is_quick_again(&node));
+    us.store(1_000, Relaxed);
+    assert!(itself(100) <= 16, "it has become slow");
+    us.store(0, Relaxed);
+    assert!(is_quick_again(&node));
+    us.store(50_000, Relaxed);
+    assert_eq!(itself(1), 1);
+    us.store(0, Relaxed);
+    assert_eq!(itself(200), 0, "it has stalled once");
+    assert!(is_quick_again(&node));
+}
+
+#[test]
+fn submitters_that_write_keep_the_order_with_each_other_and_the_writers_thread() {
+    let (folder, us) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(0)));
+    let (database, node) = on_a_quick_disk(folder.path(), &us, Arc::new(|_| Ok(())));
+    let write = |shard: ShardId| {
+        let (submitter, reports) = submitter(&node.writer);
+        let (history, batches) = puts(shard, 300);
+        let mut durable = 0;
+        for batch in batches {
+            let number = batch.number;
+            match (number + shard.0) % 4 {
+                0 => submitter.submit(vec![batch]),
+                1 => submitter.submit_in_background(vec![batch]),
+                _ => submitter.submit_or_write(vec![batch]),
+            }
+            .unwrap();
+            // Two are under way at most.
+            while durable + u64::from(number < 301) < number {
+                let Ok(Report::Persisted(list)) = reports.recv_timeout(Duration::from_secs(30))
+                else {
+                    panic!("batch {number} is reported");
+                };
+                assert!(list[0].1 > durable);
+                durable = list[0].1;
+                let records = database.records(shard, 0, 1.into(), usize::MAX).unwrap();
+                assert!(records.starts_with(&history.records[..durable as usize]));
+            }
+        }
+    };
+    std::thread::scope(|scope| {
+        for shard in (1..=3).map(ShardId) {
+            scope.spawn(move || write(shard));
+        }
+    });
+}
+
+#[test]
+fn a_submitter_waits_for_no_full_disk_and_its_failed_write_is_final() {
+    let (folder, us) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(0)));
+    let gate = Arc::new(Gate::default());
+    let of_hook = gate.clone();
+    let hook: Hook = Arc::new(move |stage| of_hook.pass(stage));
+    let (database, node) = on_a_quick_disk(folder.path(), &us, hook);
+    let mut batches = puts(SHARD, 2).1.into_iter().map(|batch| vec![batch]);
+    let mut next = || node.submitter.submit_or_write(batches.next().unwrap());
+    gate.set(|g| g.failure = Some((Stage::Taken, failure(Reason::StorageFull))));
+    next().unwrap();
+    node.wait_for(&State::Full);
+    gate.set(|g| g.failure = None);
+    node.wait_persisted(SHARD, 1);
+
+    assert!(is_quick_again(&node));
+    let failed = failure(Reason::StorageFailed);
+    gate.set(|g| g.failure = Some((Stage::Writing, failed.clone())));
+    next().unwrap();
+    gate.set(|g| g.failure = None);
+    assert_eq!(node.submitter.state(), State::Failed(failed.clone()));
+    assert_eq!(next(), Err(failed));
+    drop(node);
+    assert_eq!(
+        database.records(SHARD, 0, 1.into(), 1 << 20).unwrap().len(),
+        1
+    );
+}

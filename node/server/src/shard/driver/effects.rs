@@ -115,12 +115,12 @@ impl Driver {
         }
     }
 
-    /// Hands all batches of the turn to the writer, and tells followers of logs.
+    /// Writes all batches of the turn or hands them to the writer's thread, and tells followers of logs.
     pub(super) fn flush(&mut self) {
         if !self.batches.is_empty() {
             let batches = std::mem::take(&mut self.batches);
             let submitted = match std::mem::take(&mut self.awaited) {
-                true => self.submitter.submit(batches),
+                true => self.submitter.submit_or_write(batches),
                 false => self.submitter.submit_in_background(batches),
             };
             if let Err(failure) = submitted {

@@ -1,0 +1,219 @@
+//! How a batch of RocksDB becomes durable: in the store's journal, or below the feature level of that in RocksDB's own log.
+//!
+//! A frame of the journal holds the batch as RocksDB encodes it. After the frame's sync the batch goes into RocksDB's memory, together with
+//! the mark after the frame. RocksDB flushes all families at once or none (`tuning`), so its files are always the store as it was at the
+//! mark that they have. A start takes in the frames after it. *Never flush a single family*: its files would be ahead of the mark, or the
+//! mark ahead of the others.
+//!
+//! The batch that raises the level is the last in RocksDB's log, and has the first mark.
+
+use super::keys::{self, Family, StoreKey};
+use super::open::{Database, OpenError, from_rocksdb, io_error, unfit};
+use super::writer::WriteFailure;
+use crate::journal::{self, Journal, Mark, Replay};
+use crate::wal::{self, Mended, Reached};
+use rocksdb::{ErrorKind, FlushOptions, ReadOptions, ReadTier, WriteBatch, WriteOptions};
+use std::io;
+use std::time::{Duration, Instant};
+use understudy_proto::failure::Reason;
+use understudy_protocol::features::{Feature, FeatureLevel};
+
+/// While the journal waits for a flush, another one is asked for so often: RocksDB gives one up when it fails.
+const FLUSH_AGAIN: Duration = Duration::from_secs(1);
+/// A start tells of so many bytes before it takes them in.
+const TOLD_BYTES: u64 = 1 << 20;
+
+/// Where writes become durable.
+#[derive(Debug)]
+pub(super) enum Durability {
+    /// The store is being opened.
+    Unknown,
+    Log(Reached),
+    /// With when a flush was last asked for.
+    Journal(Box<Journal>, Option<Instant>),
+}
+
+impl Database {
+    /// Brings RocksDB to where it was, and begins to write where that was done before. `logs`: as they were before RocksDB read them.
+    pub(super) fn recover(&self, logs: Mended) -> Result<(), OpenError> {
+        let stored = self.stored_mark(ReadTier::All);
+        let durability = match stored.map_err(|e| from_rocksdb(&e))? {
+            Some(mark) => {
+                let mark = mark.ok_or_else(|| damaged("the mark of its journal is none"))?;
+                let journal = self.replay(mark)?;
+                logs.ended().map_err(unfit)?;
+                Durability::Journal(Box::new(journal), None)
+            }
+            None => {
+                let has_frames = journal::has_frames(&self.folder);
+                if has_frames.map_err(|e| io_error("look for a journal", &e))? {
+                    return Err(damaged("it has a journal, and no mark in it"));
+                }
+                let found = self.db.latest_sequence_number();
+                Durability::Log(logs.opened(found).map_err(unfit)?)
+            }
+        };
+        *self.durability.lock() = durability;
+        Ok(())
+    }
+
+    fn replay(&self, from: Mark) -> Result<Journal, OpenError> {
+        let mut replay = Replay::begin(&self.folder, from).map_err(unfit)?;
+        let (rounds, bytes) = replay.size();
+        if bytes >= TOLD_BYTES {
+            tracing::info!(rounds, bytes, "the store takes in the end of its journal");
+        }
+        while let Some((payload, mark)) = replay.next_frame().map_err(unfit)? {
+            let taken = self.write_to_memory(WriteBatch::from_data(&payload), Some(mark));
+            taken.map_err(|e| from_rocksdb(&e))?;
+        }
+        let journal = replay.finish(self.journal_file_bytes);
+        journal.map_err(|e| io_error("open its journal", &e))
+    }
+
+    /// Durable and readable when it returns. An empty one is a probe. `level`: the store's, with this batch.
+    pub(super) fn sync(&self, out: WriteBatch, level: FeatureLevel) -> Result<(), WriteFailure> {
+        let mut durability = self.durability.lock();
+        match &mut *durability {
+            Durability::Unknown => unreachable!("nobody has a store before it is open"),
+            Durability::Journal(journal, asked) => self.write_to_journal(out, journal, asked),
+            Durability::Log(reached) if !level.has(Feature::Journal) => {
+                self.write_to_log(self.or_probe(out), reached)
+            }
+            Durability::Log(reached) => {
+                let journal = Journal::create(&self.folder, self.journal_file_bytes);
+                let journal = journal.map_err(|e| journal_failure(&e))?;
+                self.write_to_log(self.with_mark(out, journal.mark()), reached)?;
+                *durability = Durability::Journal(Box::new(journal), None);
+                Ok(())
+            }
+        }
+    }
+
+    fn write_to_log(&self, out: WriteBatch, reached: &Reached) -> Result<(), WriteFailure> {
+        let mut options = WriteOptions::default();
+        options.set_sync(true);
+        self.db.write_opt(out, &options).map_err(|e| failure(&e))?;
+        reached.write(self.db.latest_sequence_number());
+        Ok(())
+    }
+
+    fn write_to_journal(
+        &self,
+        out: WriteBatch,
+        journal: &mut Journal,
+        asked: &mut Option<Instant>,
+    ) -> Result<(), WriteFailure> {
+        let is_full = journal.is_full();
+        let turned = match is_full.then(|| self.flushed_mark()).flatten() {
+            Some(flushed) => journal.turn(flushed).map_err(|e| journal_failure(&e))?,
+            None => false,
+        };
+        if out.is_empty() && !turned {
+            journal.probe().map_err(|e| journal_failure(&e))?;
+            // It tells whether RocksDB takes writes.
+            let taken = self.write_to_memory(self.or_probe(out), None);
+            return taken.map_err(|e| failure(&e));
+        }
+        let mark = journal.write(out.data());
+        let mark = mark.map_err(|e| journal_failure(&e))?;
+        let taken = self.write_to_memory(out, Some(mark));
+        taken.map_err(|e| failure(&e))?;
+        journal.advance(mark);
+        if turned || is_full && asked.is_none_or(|at| at.elapsed() >= FLUSH_AGAIN) {
+            *asked = Some(Instant::now());
+            self.begin_flush();
+        }
+        Ok(())
+    }
+
+    fn write_to_memory(&self, out: WriteBatch, mark: Option<Mark>) -> Result<(), rocksdb::Error> {
+        let out = match mark {
+            Some(mark) => self.with_mark(out, mark),
+            None => out,
+        };
+        let mut options = WriteOptions::default();
+        options.disable_wal(true);
+        self.db.write_opt(out, &options)
+    }
+
+    fn with_mark(&self, mut out: WriteBatch, mark: Mark) -> WriteBatch {
+        let key = keys::store(StoreKey::Journal);
+        out.put_cf(self.family(Family::Meta), key, mark.encode());
+        out
+    }
+
+    fn or_probe(&self, mut out: WriteBatch) -> WriteBatch {
+        if out.is_empty() {
+            let probe = keys::store(StoreKey::Probe);
+            out.put_cf(self.family(Family::Meta), probe, b"");
+        }
+        out
+    }
+
+    /// `Some(None)`: what is stored is no mark.
+    fn stored_mark(&self, tier: ReadTier) -> Result<Option<Option<Mark>>, rocksdb::Error> {
+        let mut options = ReadOptions::default();
+        options.set_read_tier(tier);
+        let (meta, key) = (self.family(Family::Meta), keys::store(StoreKey::Journal));
+        let found = self.db.get_pinned_cf_opt(meta, key, &options)?;
+        Ok(found.map(|bytes| Mark::decode(&bytes)))
+    }
+
+    /// The one in RocksDB's files. `None`: there is none yet, or it cannot be read, and the next flush brings one.
+    fn flushed_mark(&self) -> Option<Mark> {
+        self.stored_mark(ReadTier::Persisted).ok()??
+    }
+
+    /// Begins to move what is in memory into tables, so that the logs of it can go.
+    pub(super) fn begin_flush(&self) {
+        if let Err(error) = self.flush(false) {
+            tracing::warn!(%error, "the store's memory cannot be flushed now");
+        }
+    }
+
+    pub(super) fn flush(&self, waits: bool) -> Result<(), rocksdb::Error> {
+        let mut options = FlushOptions::default();
+        options.set_wait(waits);
+        let families = Family::ALL.map(|family| self.family(family));
+        self.db.flush_cfs_opt(&families, &options)
+    }
+
+    /// Gives the disk what the journal takes of it for flushed frames, a part at once and the rest when it is asked again.
+    pub(super) fn shrink_journal(&self) -> io::Result<()> {
+        // Read under the lock: a mark of two turns ago would pass for one of this turn.
+        match (&mut *self.durability.lock(), self.flushed_mark()) {
+            (Durability::Journal(journal, _), Some(flushed)) => journal.shrink(flushed),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn damaged(what: &str) -> OpenError {
+    OpenError::Damaged(what.to_string())
+}
+
+/// What a failed write means. A full disk gets room again; everything else is final for this process: after a failed sync
+/// nobody knows what the disk holds.
+fn failure(error: &rocksdb::Error) -> WriteFailure {
+    let text = error.to_string();
+    let full = ["No space left", "Disk quota exceeded", "Space limit"];
+    let reason = match error.kind() {
+        ErrorKind::Corruption => Reason::StorageCorrupt,
+        _ if full.iter().any(|sign| text.contains(sign)) => Reason::StorageFull,
+        _ => Reason::StorageFailed,
+    };
+    WriteFailure {
+        reason,
+        message: text,
+    }
+}
+
+fn journal_failure(error: &io::Error) -> WriteFailure {
+    let reason = match wal::is_for_want_of_room(error) {
+        true => Reason::StorageFull,
+        false => Reason::StorageFailed,
+    };
+    let message = format!("the journal: {error}");
+    WriteFailure { reason, message }
+}

@@ -1,0 +1,168 @@
+//! A store that writes to its journal: what a killed process leaves, how much room it takes, and what passes for damage.
+
+use crate::world::{Disk, SHARD, Store, batch, copied, open, small, try_copy};
+use std::fs;
+use std::path::Path;
+use understudy_protocol::features::FeatureLevel;
+use understudy_protocol::store::Stored;
+use understudy_protocol::testing::History;
+use understudy_store::storage::{Database, OpenError};
+
+/// A store and all that it should have.
+struct Journaled {
+    disk: Disk,
+    history: History,
+    number: u64,
+}
+
+impl Journaled {
+    /// Its first batches are in RocksDB's log.
+    fn new() -> Journaled {
+        let (mut disk, mut history) = (Disk::new(), History::new(SHARD));
+        disk.write(batch(SHARD, 1, history.start_epoch()));
+        disk.database.raise_feature_level(FeatureLevel::KNOWN);
+        let mut journaled = Journaled {
+            disk,
+            history,
+            number: 1,
+        };
+        journaled.put(1, 10);
+        journaled
+    }
+
+    /// So many rounds, over a few keys.
+    fn put(&mut self, count: u64, value_bytes: usize) {
+        for _ in 0..count {
+            self.number += 1;
+            let value = vec![self.number as u8; value_bytes];
+            let changes = self.history.put(format!("k{}", self.number % 7), value);
+            self.disk.write(batch(SHARD, self.number, changes));
+        }
+    }
+
+    /// What a kill leaves. The files must not change while they are copied.
+    fn killed(&self) -> tempfile::TempDir {
+        let files = || {
+            let files = fs::read_dir(self.disk.folder().join("store")).unwrap();
+            let length = |file: &fs::DirEntry| file.metadata().map(|it| it.len()).ok();
+            Vec::from_iter(files.flatten().map(|it| (it.file_name(), length(&it))))
+        };
+        loop {
+            let before = files();
+            let copy = try_copy(self.disk.folder());
+            if let Some(copy) = copy.ok().filter(|_| files() == before) {
+                return copy;
+            }
+        }
+    }
+
+    fn is_in(&self, database: &Database) {
+        let records = database.records(SHARD, 0, 1.into(), usize::MAX).unwrap();
+        assert!(records == self.history.records, "{}", records.len());
+        let objects = database.objects_after(SHARD, 0, None, usize::MAX).unwrap();
+        assert!(objects.items == Vec::from_iter(self.history.objects.clone()));
+        let entries = database.dedup_after(SHARD, 0, None, usize::MAX).unwrap();
+        assert_eq!(entries.items.len() as u64, self.number - 1);
+    }
+}
+
+fn bytes_of(folder: &Path, is: impl Fn(&str) -> bool) -> u64 {
+    let files = fs::read_dir(folder.join("store")).unwrap().flatten();
+    let files = files.filter(|file| is(file.file_name().to_str().unwrap()));
+    files
+        .filter_map(|file| Some(file.metadata().ok()?.len()))
+        .sum()
+}
+
+#[test]
+fn a_kill_loses_nothing_in_any_turn_of_the_files_and_neither_does_the_next() {
+    let mut store = Journaled::new();
+    for _ in 0..12 {
+        store.put(13, 30_000);
+        // Each start takes in frames, and the process is killed again before it has written one.
+        for _ in 0..2 {
+            store.disk = Disk::of(store.killed());
+            store.is_in(&store.disk.database);
+        }
+    }
+    assert!(bytes_of(store.disk.folder(), |name| name.ends_with(".sst")) > 0);
+}
+
+#[test]
+fn the_files_are_used_again_and_rocksdb_logs_nothing() {
+    let mut store = Journaled::new();
+    store.put(1_000, 30_000);
+    let folder = store.disk.folder();
+    let journal = bytes_of(folder, |name| name.starts_with("journal."));
+    // 60 MB went through it. How much it takes depends on how far flushes lagged behind.
+    assert!(journal < 6 * small().write_buffer_bytes as u64, "{journal}");
+    assert_eq!(bytes_of(folder, |name| name.ends_with(".log")), 0);
+    store.is_in(&open(store.killed().path()));
+}
+
+fn damage_of(folder: &Path) -> String {
+    match Database::open(folder, &small()) {
+        Err(OpenError::Damaged(what)) => what,
+        other => panic!("not damaged: {other:?}"),
+    }
+}
+
+#[test]
+fn a_journal_that_lost_its_last_frame_does_not_open_shorter() {
+    let mut store = Journaled::new();
+    store.put(3, 10);
+    let folder = store.killed();
+    let path = folder.path().join("store/journal.0");
+    let mut bytes = fs::read(&path).unwrap();
+    bytes[2 * 4096 + 30] ^= 1;
+    fs::write(&path, &bytes).unwrap();
+    assert!(damage_of(folder.path()).contains("frame 3 cannot be read"));
+    assert_eq!(fs::read(&path).unwrap(), bytes, "nothing is changed");
+}
+
+/// Without its note RocksDB's log passes for one that a power cut has left.
+#[test]
+fn a_store_that_lost_the_beginning_of_its_journal_does_not_open_as_an_older_one() {
+    let mut store = Journaled::new();
+    store.put(3, 10);
+    let folder = store.killed();
+    fs::remove_file(folder.path().join("store/REACHED")).unwrap();
+    for file in fs::read_dir(folder.path().join("store")).unwrap() {
+        let path = file.unwrap().path();
+        let bytes = fs::read(&path).unwrap();
+        if path.extension().is_some_and(|it| it == "log") && bytes.len() > 300 {
+            fs::write(path, &bytes[..bytes.len() - 1]).unwrap();
+        }
+    }
+    assert!(damage_of(folder.path()).contains("no mark"));
+}
+
+/// A flush ends with several entries in the manifest, which count together or not at all.
+#[test]
+fn a_flush_that_a_crash_cut_short_is_made_up_for_by_the_journal() {
+    let mut store = Journaled::new();
+    store.put(5, 10);
+    let before = store.killed();
+    let disk = std::mem::replace(&mut store.disk, Disk::new());
+    // A store flushes when it is closed.
+    let after = disk.close();
+    let name = fs::read_to_string(after.path().join("store/CURRENT")).unwrap();
+    let manifest = Path::new("store").join(name.trim());
+    let whole = fs::read(after.path().join(&manifest)).unwrap();
+    let begun = fs::read(before.path().join(&manifest)).unwrap().len();
+    assert!(whole.len() > begun + 200);
+    for end in (begun..=whole.len()).step_by(23) {
+        let left = copied(before.path());
+        for file in fs::read_dir(after.path().join("store")).unwrap() {
+            let file = file.unwrap();
+            let to = left.path().join("store").join(file.file_name());
+            if !to.exists() {
+                fs::copy(file.path(), to).unwrap();
+            }
+        }
+        fs::write(left.path().join(&manifest), &whole[..end]).unwrap();
+        for _ in 0..2 {
+            store.is_in(&open(left.path()));
+        }
+    }
+}
