@@ -2,9 +2,12 @@
 
 use std::path::Path;
 use understudy_store::storage::keys::Family;
+use understudy_store::storage::{Database, Options};
 
 /// Opens a closed store behind everybody's back.
 pub fn raw(data: &Path, act: impl FnOnce(&rocksdb::DB)) {
+    // What is in the journal comes into RocksDB's files when a store is closed. One that was damaged before may not open.
+    drop(Database::open(data, &Options::default()));
     let names = Family::ALL.map(Family::name);
     let options = rocksdb::Options::default();
     act(&rocksdb::DB::open_cf(&options, data.join("store"), names).unwrap());

@@ -54,6 +54,14 @@ async fn data_of_format_8_opens_whole_after_a_clean_stop_and_after_a_kill() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; the gate's part `released` runs it"]
+async fn data_of_format_10_opens_whole_after_a_clean_stop_and_after_a_kill() {
+    for name in ["clean", "killed"] {
+        opens_whole(&format!("format-10/{name}.tar.gz")).await;
+    }
+}
+
 async fn opens_whole(archive: &str) {
     let folder = tempfile::tempdir().unwrap();
     let recorded = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/recorded");

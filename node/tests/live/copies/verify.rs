@@ -175,9 +175,11 @@ async fn what_a_copy_has_otherwise_is_found_and_mended() {
     let (status, found) =
         until_found(&cluster, |shard| shard["primary_differs"] != json!([])).await;
     assert_eq!(status, 1, "{found:#}");
-    // It may give the shard away before the next page is compared. And a copy that is too late for a page outvotes nobody there.
+    // It may give the shard away before the next page is compared, and is among the copies then. And a copy that is too late for a page
+    // outvotes nobody there.
     let differs = &found["shards"][0]["primary_differs"];
-    let mut copies = found["shards"][0]["copies"].as_array().unwrap().iter();
+    let copies = found["shards"][0]["copies"].as_array().unwrap().iter();
+    let mut copies = copies.filter(|copy| copy["node"] != json!(node));
     let first = match copies.all(|copy| copy["keys"][0] == json!(key(17))) {
         true => key(17),
         false => key(1_500),

@@ -172,8 +172,10 @@ async fn a_node_with_a_full_disk_gives_its_primaries_away_and_takes_writes_again
     until_primaries(&client, node, |its| its == 0).await;
     load.some_more(500).await;
     its_copies_answer(&cluster, node).await;
-    // Without any room even the smallest write fails, and still nobody has to replace the disk.
+    // Without any room even the promise to a new primary fails, and still nobody has to replace the disk.
     disk.fill_to(0);
+    let moved = client.cluster().transfer(NAMESPACE, 0, None).await;
+    assert_ne!(moved.unwrap().primary, node);
     assert!(!writes_fail(&cluster, VICTIM).await, "its disk is sound");
 
     std::fs::remove_file(filler).unwrap();
