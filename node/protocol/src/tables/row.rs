@@ -453,8 +453,10 @@ impl ShardRow {
             "a forced promotion began an epoch that was reached",
         );
         check(self.open_cuts.len() <= OPEN_CUTS_MAX, "too many open cuts");
+        // A recovery opens a cut for the failover that it begins.
+        let newest = self.begun.map_or(self.epoch, |begun| begun.epoch);
         let sound = |c: &OpenCut| {
-            !c.stores.is_empty() && c.old_epoch < c.new_epoch && c.new_epoch <= self.epoch
+            !c.stores.is_empty() && c.old_epoch < c.new_epoch && c.new_epoch <= newest
         };
         check(self.open_cuts.iter().all(sound), "an open cut is unsound");
         faults.extend(self.in_sync_faults().into_iter().map(str::to_string));

@@ -10,7 +10,9 @@
 //! placement takes all copies for empty. Where nobody answers, the row names one of the missing stores.
 //!
 //! Nobody can tell whether those that are missing were cut off together with the lost managers, and went on for a while: with other copies,
-//! or with a lower minimum. So the failover lists them in an open cut, and what they bring back is judged like after a forced one.
+//! or with a lower minimum. So an open cut lists every missing store, whether the row names it or not, and what they bring back is judged like
+//! after a forced failover. Their logs may part anywhere, so the cut is before the first record. A shard does without it only if its row
+//! counts, and all its copies answer and have promised no later epoch.
 //!
 //! A row that is older than the copies has also forgotten the cuts of the failovers since, and whether a person forced one. So in either
 //! mode any copy may have a tail that was acknowledged, also one that is sealed, and nobody knows where the logs part. A cut before the
@@ -76,15 +78,21 @@ impl Tables {
         let nodes: BTreeSet<NodeId> = self.nodes().map(|node| node.id).collect();
         let first = self.naming.spent_epoch.next();
         let present = |copy: &CopyId| self.is_present(*copy);
-        let any_store = self.nodes().map(NodeRow::copy).find(present);
+        let stores = || self.nodes().map(NodeRow::copy).filter(present);
+        let any_store = stores().next();
+        let missing = stores().filter(|copy| found.strict && found.missing.contains(&copy.node));
+        let missing: BTreeSet<CopyId> = missing.collect();
         let mut rows = std::mem::take(&mut self.naming.shards);
         for (id, row) in &mut rows {
             let copies = held.remove(id).unwrap_or_default();
             let shard = FoundShard::new(found, &nodes, copies, row, first);
-            let epoch = row.epoch;
+            let (epoch, may_have_gone_on) = (row.epoch, shard.may_have_gone_on(row));
             shard.open_forgotten_cuts(row, &self.naming.lost);
             let action = shard.go_on(row, any_store);
             shard.list_who_has_orphans(row, &self.naming.lost);
+            if let Some(begun) = row.begun.filter(|_| may_have_gone_on) {
+                row.open_cut(begun.epoch, LogPosition::ZERO, missing.clone());
+            }
             report
                 .shards
                 .push(self.shown(*id, epoch, row, action, &shard));
@@ -178,6 +186,11 @@ impl<'a> FoundShard<'a> {
     fn staying(&self) -> impl Iterator<Item = (&CopyId, &HeldCopy)> {
         let copies = self.copies.iter();
         copies.filter(|(copy, _)| !self.may_go.contains(copy))
+    }
+
+    /// Whether stores that are missing may have had a primary of which the row knows nothing.
+    fn may_have_gone_on(&self, row: &ShardRow) -> bool {
+        !self.row_counts() || !self.unanswered(row).is_empty() || self.promised > row.epoch
     }
 
     /// One cut for all failovers that the copies show and the row does not.

@@ -20,6 +20,7 @@ mod namespaces;
 mod random;
 mod recovered_again;
 mod recovered_branch;
+mod recovered_cuts;
 mod recovered_nodes;
 mod recovered_restore;
 mod recovered_rows;
