@@ -245,9 +245,8 @@ impl Queue {
             inner.waiting.clear();
             inner.bytes = 0;
         }
-        let origins: Vec<_> = inner.origins.iter().filter_map(Weak::upgrade).collect();
-        drop(inner);
-        for origin in origins {
+        // Under the lock: another thread may set the next state, which must not be told before this one.
+        for origin in inner.origins.iter().filter_map(Weak::upgrade) {
             origin.sink.report(Report::State(state.clone()));
         }
     }

@@ -13,7 +13,7 @@ use understudy_protocol::store::{Batch, StoreChange, Stored};
 use understudy_protocol::testing::History;
 use understudy_protocol::time::Instant;
 use understudy_store::storage::{
-    Clock, Database, Hook, Options, Report, Stage, State, WriteFailure, Writer,
+    Clock, Database, Hook, Options, Report, Sink, Stage, State, WriteFailure, Writer,
 };
 
 /// Holds the writer at the beginning of each round until it is let go, and makes writes fail.
@@ -496,4 +496,33 @@ fn a_submitter_waits_for_no_full_disk_and_its_failed_write_is_final() {
         database.records(SHARD, 0, 1.into(), 1 << 20).unwrap().len(),
         1
     );
+}
+
+/// Its thread loses the processor just as it is to hear that the disk is full.
+struct Late;
+
+impl Sink for Late {
+    fn report(&self, report: Report) {
+        if report == Report::State(State::Full) {
+            // Longer than the writer's thread takes to look at the room again.
+            std::thread::sleep(Duration::from_secs(3));
+        }
+    }
+}
+
+#[test]
+fn the_state_that_is_told_last_is_the_one_that_holds() {
+    let (folder, us) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(0)));
+    let once = Arc::new(Mutex::new(None));
+    let of_hook = once.clone();
+    let hook: Hook = Arc::new(move |_| of_hook.lock().unwrap().take().map_or(Ok(()), Err));
+    let (_, node) = on_a_quick_disk(folder.path(), &us, hook);
+    let _late = node.writer.submitter(Late);
+    let (_other, reports) = submitter(&node.writer);
+    *once.lock().unwrap() = Some(failure(Reason::StorageFull));
+    node.submitter.submit_or_write(puts(SHARD, 0).1).unwrap();
+    node.wait_persisted(SHARD, 1);
+    drop(node);
+    let told = Vec::from_iter(reports.try_iter());
+    assert_eq!(told, [State::Full, State::Writing].map(Report::State));
 }
