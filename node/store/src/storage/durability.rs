@@ -11,7 +11,7 @@ use super::keys::{self, Family, StoreKey};
 use super::open::{Database, OpenError, from_rocksdb, io_error, unfit};
 use super::writer::WriteFailure;
 use crate::journal::{self, Journal, Mark, Replay};
-use crate::wal::{self, Mended, Reached};
+use crate::wal::{self, Mended, Reached, Unfit};
 use rocksdb::{ErrorKind, FlushOptions, ReadOptions, ReadTier, WriteBatch, WriteOptions};
 use std::io;
 use std::time::{Duration, Instant};
@@ -22,6 +22,8 @@ use understudy_protocol::features::{Feature, FeatureLevel};
 const FLUSH_AGAIN: Duration = Duration::from_secs(1);
 /// A start tells of so many bytes before it takes them in.
 const TOLD_BYTES: u64 = 1 << 20;
+/// A batch of RocksDB begins with a sequence number (8) and the count of its changes (4, little-endian), which follow.
+const BATCH_HEAD_BYTES: usize = 12;
 
 /// Where writes become durable.
 #[derive(Debug)]
@@ -63,8 +65,8 @@ impl Database {
         if bytes >= TOLD_BYTES {
             tracing::info!(rounds, bytes, "the store takes in the end of its journal");
         }
-        while let Some((payload, mark)) = replay.next_frame().map_err(unfit)? {
-            let taken = self.write_to_memory(WriteBatch::from_data(&payload), Some(mark));
+        if let Some((all, mark)) = as_one_batch(&mut replay).map_err(unfit)? {
+            let taken = self.write_to_memory(all, Some(mark));
             taken.map_err(|e| from_rocksdb(&e))?;
         }
         let journal = replay.finish(self.journal_file_bytes);
@@ -187,6 +189,25 @@ impl Database {
             _ => Ok(()),
         }
     }
+}
+
+/// All frames that are left, and the mark after them. Between two writes RocksDB may begin a flush, and when that fails on a full disk
+/// it takes no further one: the store would not open.
+fn as_one_batch(replay: &mut Replay) -> Result<Option<(WriteBatch, Mark)>, Unfit> {
+    let mut all = vec![0; BATCH_HEAD_BYTES];
+    let (mut count, mut last) = (0u32, None);
+    while let Some((payload, mark)) = replay.next_frame()? {
+        let Some((&[.., a, b, c, d], changes)) = payload.split_first_chunk::<BATCH_HEAD_BYTES>()
+        else {
+            return Err(Unfit::Damaged("a frame of its journal is no batch".into()));
+        };
+        // RocksDB refuses a batch whose count is wrong.
+        count = count.saturating_add(u32::from_le_bytes([a, b, c, d]));
+        all.extend_from_slice(changes);
+        last = Some(mark);
+    }
+    all[8..BATCH_HEAD_BYTES].copy_from_slice(&count.to_le_bytes());
+    Ok(last.map(|mark| (WriteBatch::from_data(&all), mark)))
 }
 
 fn damaged(what: &str) -> OpenError {

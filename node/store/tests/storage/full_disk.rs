@@ -73,6 +73,7 @@ with_log_and_journal! {
     a_little_room_is_enough_to_go_on,
     what_is_dead_leaves_a_disk_that_is_full,
     a_killed_store_opens_on_a_disk_without_any_room_but_for_a_manifest,
+    a_store_that_was_killed_with_its_memory_full_opens_on_a_full_disk,
 }
 
 fn opened(data: &Path, options: &Options, level: FeatureLevel) -> Arc<Database> {
@@ -250,6 +251,35 @@ fn a_killed_store_opens_on_a_disk_without_any_room_but_for_a_manifest(level: Fea
     let large = batch(SHARD, 3, history.put("large", noise(1)[..500_000].to_vec()));
     node.submitter.submit(vec![large]).unwrap();
     node.wait_persisted(SHARD, 3);
+    let mut copy = Command::new("cp");
+    let killed = copied(folder.path());
+    copy.arg("-r").arg(killed.path()).arg(disk.data());
+    assert!(copy.status().unwrap().success());
+    disk.fill(200_000);
+    let records = open(&disk.data()).records(SHARD, 0, 1.into(), usize::MAX);
+    assert!(records.unwrap() == history.records);
+}
+
+/// The process was killed before a flush that was due had ended. No family alone has more in memory than it may.
+fn a_store_that_was_killed_with_its_memory_full_opens_on_a_full_disk(level: FeatureLevel) {
+    let Some(disk) = SmallDisk::mount(64) else {
+        return;
+    };
+    let folder = tempfile::tempdir().unwrap();
+    let flushes_later = Options {
+        reserve_bytes: 0,
+        ..Options::default()
+    };
+    let (_database, node) = started(folder.path(), &flushes_later, level);
+    let (mut history, batches) = puts(SHARD, 1);
+    node.submitter.submit(batches).unwrap();
+    node.wait_persisted(SHARD, 2);
+    for number in 3..400 {
+        let changes = history.put(format!("k{number}"), vec![7; 3_600]);
+        let written = batch(SHARD, number, changes);
+        node.submitter.submit(vec![written]).unwrap();
+        node.wait_persisted(SHARD, number);
+    }
     let mut copy = Command::new("cp");
     let killed = copied(folder.path());
     copy.arg("-r").arg(killed.path()).arg(disk.data());
