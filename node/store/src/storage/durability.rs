@@ -67,10 +67,22 @@ impl Database {
         }
         if let Some((all, mark)) = as_one_batch(&mut replay).map_err(unfit)? {
             let taken = self.write_to_memory(all, Some(mark));
-            taken.map_err(|e| from_rocksdb(&e))?;
+            taken.map_err(|e| self.refused_at_start(&e))?;
         }
         let journal = replay.finish(self.journal_file_bytes);
         journal.map_err(|e| io_error("open its journal", &e))
+    }
+
+    /// RocksDB compacts from the moment it is open, and takes no write once it has met an unreadable block. That is noted, as a running
+    /// node would do, and the store is opened again.
+    fn refused_at_start(&self, error: &rocksdb::Error) -> OpenError {
+        if error.kind() == ErrorKind::Corruption
+            && self.damage.is_none()
+            && let Err(error) = self.note_damage(error.as_ref())
+        {
+            return io_error("note its damage", &error);
+        }
+        from_rocksdb(error)
     }
 
     /// Durable and readable when it returns. An empty one is a probe. `level`: the store's, with this batch.

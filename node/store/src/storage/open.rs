@@ -162,7 +162,7 @@ impl Database {
             true => look_inside(&folder)?,
             false => create(data, &folder, options)?,
         }
-        let database = open_folder(&folder, options, lock)?;
+        let database = open_folder(&folder, options, &lock)?;
         database.check_format()?;
         database.read_marks()?;
         Ok(database)
@@ -361,7 +361,7 @@ fn write_format(folder: &Path, options: &Options) -> Result<(), OpenError> {
     .map_err(|e| from_rocksdb(&e))
 }
 
-fn open_folder(folder: &Path, options: &Options, lock: File) -> Result<Database, OpenError> {
+fn open_folder(folder: &Path, options: &Options, lock: &File) -> Result<Database, OpenError> {
     let logs = wal::mend(folder).map_err(unfit)?;
     let memory = Memory::new(options);
     let db_options = db_options(options, &memory);
@@ -385,14 +385,21 @@ fn open_folder(folder: &Path, options: &Options, lock: File) -> Result<Database,
         dropped: AtomicBool::new(false),
         damage,
         compaction_bytes: 2 * options.write_buffer_bytes as u64,
-        _lock: lock,
+        _lock: lock
+            .try_clone()
+            .map_err(|e| io_error("keep the lock", &e))?,
     };
     // A later version's journal is not for this one to read.
     if let Err(later @ OpenError::Format { .. }) = database.check_format() {
         return Err(later);
     }
-    database.recover(logs)?;
-    Ok(database)
+    let recovered = database.recover(logs);
+    let is_noted_now = || database.damage.is_none() && matches!(damage::noted(folder), Ok(Some(_)));
+    if recovered.is_err() && is_noted_now() {
+        drop(database);
+        return open_folder(folder, options, lock);
+    }
+    recovered.map(|()| database)
 }
 
 /// Exactly the families of the catalogue, beside RocksDB's own `default`, which stays empty.

@@ -1,5 +1,6 @@
 //! A store that writes to its journal: what a killed process leaves, how much room it takes, and what passes for damage.
 
+use crate::unreadable;
 use crate::world::{Disk, SHARD, Store, batch, copied, open, small, try_copy};
 use std::fs;
 use std::path::Path;
@@ -165,4 +166,19 @@ fn a_flush_that_a_crash_cut_short_is_made_up_for_by_the_journal() {
             store.is_in(&open(left.path()));
         }
     }
+}
+
+/// The process was killed before a compaction had met the block, or before that was noted.
+#[test]
+fn a_compaction_that_meets_an_unreadable_block_during_a_start_costs_no_store() {
+    let mut store = Journaled::new();
+    // With the note nothing is compacted while the journal is written.
+    store.disk.database.note_damage("a block").unwrap();
+    let folder = std::mem::replace(&mut store.disk, Disk::new()).close();
+    unreadable::plant(folder.path());
+    store.disk = Disk::of(folder);
+    store.put(400, 1_000);
+    let folder = store.killed();
+    fs::remove_file(folder.path().join("store/DAMAGED")).unwrap();
+    store.is_in(&open(folder.path()));
 }
