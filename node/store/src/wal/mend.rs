@@ -118,6 +118,7 @@ fn mend_logs(folder: &Path, manifest: Manifest, noted: Option<u64>) -> Result<u6
         let path = manifest.path;
         // For a person, should the store turn out to be damaged; it must not fail on a full disk.
         let _ = fs::copy(&path, torn(&path));
+        keep_tables(folder)?;
         Cut { path, at }.apply()?;
     }
     for cut in &chain.cuts {
@@ -137,6 +138,18 @@ fn torn(path: &Path) -> PathBuf {
     name.push(".");
     name.push(TORN);
     name.into()
+}
+
+/// RocksDB deletes the tables that a shortened manifest does not name, before a journal can tell that they were durable. So each has a
+/// second name until the store is found whole, where the disk allows it.
+fn keep_tables(folder: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(folder)? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|extension| extension == "sst") {
+            let _ = fs::hard_link(&path, torn(&path));
+        }
+    }
+    Ok(())
 }
 
 /// The write-ahead logs by number, which is the order in which they were written.

@@ -182,3 +182,24 @@ fn a_compaction_that_meets_an_unreadable_block_during_a_start_costs_no_store() {
     fs::remove_file(folder.path().join("store/DAMAGED")).unwrap();
     store.is_in(&open(folder.path()));
 }
+
+/// RocksDB deletes the tables that the manifest does not name, and only the journal tells that they were durable.
+#[test]
+fn a_store_with_a_damaged_manifest_keeps_its_tables() {
+    let mut store = Journaled::new();
+    // No compaction takes the tables that the beginning of the manifest names.
+    store.disk.database.note_damage("a block").unwrap();
+    store.disk.reopen();
+    let name = fs::read_to_string(store.disk.folder().join("store/CURRENT")).unwrap();
+    let manifest = store.disk.folder().join("store").join(name.trim());
+    let begun = fs::read(&manifest).unwrap().len();
+    store.put(200, 30_000);
+    let folder = store.disk.close();
+    let mut bytes = fs::read(&manifest).unwrap();
+    bytes[begun + 10] ^= 1;
+    fs::write(&manifest, bytes).unwrap();
+    let tables = bytes_of(folder.path(), |name| name.ends_with(".sst"));
+    assert!(damage_of(folder.path()).contains("journal"));
+    let kept = bytes_of(folder.path(), |name| name.contains(".sst"));
+    assert!(kept >= tables, "{kept} of {tables} bytes");
+}
