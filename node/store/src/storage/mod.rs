@@ -1,6 +1,6 @@
 //! What a node keeps on its disk: RocksDB behind the contract of `understudy_protocol::store`.
 //!
-//! [`Database`] is one open store and answers reads; [`Writer`] is the one thread that writes, many batches to a sync. Only
+//! [`Database`] is one open store and answers reads; [`Writer`] writes one round at a time, many batches to a sync. Only
 //! the repairs at start are written without it, before it is there.
 //!
 //! - `open` makes and opens a store, with the options in `tuning`; `keys` lists all that is stored.

@@ -25,7 +25,7 @@ const IN_VAIN: Duration = Duration::from_secs(3);
 /// After RocksDB refused to flush. It looks every five seconds whether there is room, and then goes on only once no flush is asked
 /// for: asked more often than it answers, each time after a second, it never would.
 const REFUSED: Duration = Duration::from_secs(10);
-/// Write-ahead logs below this are left alone.
+/// A journal and logs that take less together are not worth a flush.
 const LOGS_BYTES_MIN: u64 = 4 * 1024 * 1024;
 /// Shard and generation: so much of a key is alike in all that is noted together.
 const PREFIX: usize = 12;

@@ -121,8 +121,8 @@ const FULL_RETRY: Duration = Duration::from_millis(100);
 const REFUSED_MAX: Length = Length::from_millis(20_000);
 /// How often the room is looked at while nothing is written.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// After which time what was written leaves the write-ahead log, if it was at least so much. Under load full memtables see to
-/// it sooner; without load the logs would grow for hours.
+/// After which time what was written is flushed, if it was at least so much. Under load full memtables see to
+/// it sooner; without load a start would have to read the writes of hours.
 const FLUSH_INTERVAL: Length = Length::from_millis(600_000);
 const FLUSH_BYTES: u64 = 1 << 20;
 /// The same after copies were dropped: reads walk over what is dead in memory, whosever it was.
