@@ -1,7 +1,7 @@
 //! A server's disk, which writes all that waits with one sync, and for how long the server waits before it does.
 //!
-//! It waits as a node does (`node/store/src/storage/queue.rs`): after a round, those who were answered have a moment to ask again, and what
-//! nobody waits for is kept for others.
+//! It waits as the thread of a node's writer does (`node/store/src/storage/queue.rs`): after a round, those who were answered have a moment
+//! to ask again, and what nobody waits for is kept for others. That a data thread syncs at once on a quick disk is left out.
 
 use super::Algorithm;
 use super::machines::Work;

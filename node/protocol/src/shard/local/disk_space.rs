@@ -12,7 +12,7 @@ use crate::store::Room;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::STREAM_CREDIT_BYTES;
 
-/// A record is written to the store's write-ahead log, and once more when its memory is flushed.
+/// A record is written to the store's journal, and once more when its memory is flushed.
 const WRITTEN_TWICE: u64 = 2;
 
 fn frees(op: &Op) -> bool {
