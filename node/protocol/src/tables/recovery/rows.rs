@@ -11,8 +11,9 @@
 //!
 //! Nobody can tell whether those that are missing were cut off together with the lost managers, and went on for a while: with other copies,
 //! or with a lower minimum. So an open cut lists every missing store, whether the row names it or not, and what they bring back is judged like
-//! after a forced failover. Their logs may part anywhere, so the cut is before the first record. A shard does without it only if its row
-//! counts, and all its copies answer and have promised no later epoch.
+//! after a forced failover. Their logs may part anywhere, so the cut is before the first record. No shard does without it, even if all copies
+//! of its row answer: they may have restarted before they kept the row that added another, or a person may have promoted an old copy.
+//! So a store that comes back follows each shard as a leaving copy until its cut is closed, whatever sites the namespace has.
 //!
 //! A row that is older than the copies has also forgotten the cuts of the failovers since, and whether a person forced one. So in either
 //! mode any copy may have a tail that was acknowledged, also one that is sealed, and nobody knows where the logs part. A cut before the
@@ -86,11 +87,11 @@ impl Tables {
         for (id, row) in &mut rows {
             let copies = held.remove(id).unwrap_or_default();
             let shard = FoundShard::new(found, &nodes, copies, row, first);
-            let (epoch, may_have_gone_on) = (row.epoch, shard.may_have_gone_on(row));
+            let epoch = row.epoch;
             shard.open_forgotten_cuts(row, &self.naming.lost);
             let action = shard.go_on(row, any_store);
             shard.list_who_has_orphans(row, &self.naming.lost);
-            if let Some(begun) = row.begun.filter(|_| may_have_gone_on) {
+            if let Some(begun) = row.begun {
                 row.open_cut(begun.epoch, LogPosition::ZERO, missing.clone());
             }
             report
@@ -186,11 +187,6 @@ impl<'a> FoundShard<'a> {
     fn staying(&self) -> impl Iterator<Item = (&CopyId, &HeldCopy)> {
         let copies = self.copies.iter();
         copies.filter(|(copy, _)| !self.may_go.contains(copy))
-    }
-
-    /// Whether stores that are missing may have had a primary of which the row knows nothing.
-    fn may_have_gone_on(&self, row: &ShardRow) -> bool {
-        !self.row_counts() || !self.unanswered(row).is_empty() || self.promised > row.epoch
     }
 
     /// One cut for all failovers that the copies show and the row does not.

@@ -1,8 +1,9 @@
 //! Which stores an open cut waits for when a recovery did not hear all of them: each that may have gone on with a shard.
 
 use super::TablesHarness;
-use super::recovery::{create, placed, recovered, runs};
+use super::recovery::{MANAGERS, NOW, create, holds, known, placed, recovered, runs};
 use understudy_proto::ids::*;
+use understudy_protocol::tables::recovery::{Inventory, recover};
 use understudy_protocol::tables::*;
 
 /// Ends the failover with the first of the sealed ones, as a person's choice where the row waits for one.
@@ -78,12 +79,108 @@ fn a_sealed_copy_is_listed_when_a_missing_store_is_promoted() {
     assert_eq!(first.oldest_open_cut, Some(LogPosition::ZERO));
 }
 
+/// Ends the failover of recovered tables with those that answered, and tries to remove the node that is missing.
+fn is_waited_for(
+    mut harness: TablesHarness,
+    shard: ShardId,
+    nodes: &[ProcessId],
+    missing: ProcessId,
+) -> bool {
+    promote(&mut harness, shard, nodes, LogPosition::new(1, 9));
+    let node = missing.node;
+    let removed = harness.run(Command::RemoveNode { node });
+    removed.is_err()
+        && harness
+            .tables
+            .shard(shard)
+            .unwrap()
+            .cut_lists(missing.copy())
+}
+
+/// The lost managers make that copy primary, with no other one sealed.
+fn goes_on_alone(harness: &mut TablesHarness, shard: ShardId, process: ProcessId) {
+    let promote = RowOp::Promote {
+        epoch: Epoch(2),
+        promoted: process,
+        last: LogPosition::new(1, 5),
+        sealed: [process.copy()].into(),
+    };
+    harness.change(shard, promote).unwrap();
+}
+
+/// n3 is cut off, and n4 gets a copy in its place. n1 and n2 lose their power before they have kept that row, and n4 takes over.
 #[test]
-fn a_shard_whose_copies_all_answer_waits_for_nobody() {
+fn a_store_is_waited_for_that_got_its_copy_after_the_row_that_all_copies_remember() {
     let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
-    harness.register("n4", 4, "a").unwrap();
-    let found = [0, 1, 2].map(|n| runs(nodes[n], shard, (1, 9), &harness.tables));
+    let fourth = harness.register("n4", 4, "a").unwrap();
+    let (folder, copy) = (harness.tables.clone(), fourth.copy());
+    let (epoch, leaving, preferred) = (Epoch(1), false, None);
+    for op in [
+        RowOp::AddJoining { copy, leaving },
+        RowOp::Complete { epoch, copy },
+        RowOp::AddWitness { epoch, copy },
+        RowOp::BeginFailover {
+            epoch: epoch.next(),
+            preferred,
+        },
+    ] {
+        harness.change(shard, op).unwrap();
+    }
+    goes_on_alone(&mut harness, shard, fourth);
+
+    let restarted = |n: usize| Inventory {
+        tables: Some(known(&folder)),
+        ..holds(nodes[n], shard, (1, 9))
+    };
+    let cut_off = runs(nodes[2], shard, (1, 3), &folder);
+    let found = [restarted(0), restarted(1), cut_off];
+    harness.tables = recover(folder, &found, MANAGERS, NOW).unwrap().tables;
+    let again = [1, 2].map(|n| harness.register(&format!("n{n}"), n, "c").unwrap());
+    assert!(is_waited_for(harness, shard, &again, fourth));
+}
+
+/// No copy of the row reaches the managers, and a person promotes the old copy of n4. That leaves no trace with the others.
+#[test]
+fn a_store_is_waited_for_whose_old_copy_a_person_may_have_chosen() {
+    for mode in [ReplicationMode::Lazy, ReplicationMode::InSync] {
+        let (mut harness, shard, nodes) = placed(mode);
+        let fourth = harness.register("n4", 4, "a").unwrap();
+        let (folder, copy) = (harness.tables.clone(), fourth.copy());
+        nodes.iter().for_each(|it| harness.is_down(it.node));
+        let leaving = true;
+        let named = RowOp::AddJoining { copy, leaving };
+        harness.change(shard, named).unwrap();
+        let row = harness.tables.shard(shard).unwrap();
+        let choice = Command::ForcePromotion {
+            shard,
+            revision: row.revision,
+            forced: Forced {
+                copy,
+                least: LogPosition::new(1, 5),
+                stopped: row.primary,
+            },
+        };
+        harness.run(choice).unwrap();
+        goes_on_alone(&mut harness, shard, fourth);
+
+        let found = [
+            holds(nodes[0], shard, (1, 9)),
+            runs(nodes[1], shard, (1, 9), &folder),
+            runs(nodes[2], shard, (1, 9), &folder),
+        ];
+        harness.tables = recover(folder, &found, MANAGERS, NOW).unwrap().tables;
+        assert!(is_waited_for(harness, shard, &nodes[1..], fourth));
+    }
+}
+
+#[test]
+fn no_shard_waits_if_all_stores_answer() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+    let mut found = [0, 1, 2].map(|n| runs(nodes[n], shard, (1, 9), &harness.tables));
+    found[0] = holds(nodes[0], shard, (1, 9));
     harness.tables = recovered(&harness, &found).tables;
-    promote(&mut harness, shard, &nodes, LogPosition::new(1, 9));
+    let back = harness.register("n1", 1, "c").unwrap();
+    let sealed = [back, nodes[1], nodes[2]];
+    promote(&mut harness, shard, &sealed, LogPosition::new(1, 9));
     assert_eq!(harness.tables.shard(shard).unwrap().open_cuts, []);
 }
