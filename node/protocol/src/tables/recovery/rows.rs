@@ -13,7 +13,7 @@
 //! or with a lower minimum. So an open cut lists every missing store, whether the row names it or not, and what they bring back is judged like
 //! after a forced failover. Their logs may part anywhere, so the cut is before the first record. No shard does without it, even if all copies
 //! of its row answer: they may have restarted before they kept the row that added another, or a person may have promoted an old copy.
-//! So a store that comes back follows each shard as a leaving copy until its cut is closed, whatever sites the namespace has.
+//! A listed store follows the shard until its cut is closed. So one at a site that the namespace excludes is listed only if the row names it.
 //!
 //! A row that is older than the copies has also forgotten the cuts of the failovers since, and whether a person forced one. So in either
 //! mode any copy may have a tail that was acknowledged, also one that is sealed, and nobody knows where the logs part. A cut before the
@@ -78,27 +78,34 @@ impl Tables {
         let mut held = found.copies();
         let nodes: BTreeSet<NodeId> = self.nodes().map(|node| node.id).collect();
         let first = self.naming.spent_epoch.next();
-        let present = |copy: &CopyId| self.is_present(*copy);
-        let stores = || self.nodes().map(NodeRow::copy).filter(present);
-        let any_store = stores().next();
-        let missing = stores().filter(|copy| found.strict && found.missing.contains(&copy.node));
-        let missing: BTreeSet<CopyId> = missing.collect();
         let mut rows = std::mem::take(&mut self.naming.shards);
         for (id, row) in &mut rows {
             let copies = held.remove(id).unwrap_or_default();
             let shard = FoundShard::new(found, &nodes, copies, row, first);
-            let epoch = row.epoch;
+            let (epoch, stores) = (row.epoch, self.stores_that_may_have(row));
             shard.open_forgotten_cuts(row, &self.naming.lost);
-            let action = shard.go_on(row, any_store);
+            let action = shard.go_on(row, stores.first().copied());
             shard.list_who_has_orphans(row, &self.naming.lost);
-            if let Some(begun) = row.begun {
-                row.open_cut(begun.epoch, LogPosition::ZERO, missing.clone());
+            if let Some(begun) = row.begun.filter(|_| found.strict) {
+                let is_missing = |copy: &CopyId| found.missing.contains(&copy.node);
+                let missing = stores.into_iter().filter(is_missing).collect();
+                row.open_cut(begun.epoch, LogPosition::ZERO, missing);
             }
             report
                 .shards
                 .push(self.shown(*id, epoch, row, action, &shard));
         }
         self.naming.shards = rows;
+    }
+
+    /// Whether they answered or not.
+    fn stores_that_may_have(&self, row: &ShardRow) -> Vec<CopyId> {
+        let namespace = self.namespace(row.namespace);
+        let may_have = |node: &&NodeRow| {
+            row.names(node.copy()) || namespace.is_none_or(|it| it.settings.allows_site(&node.site))
+        };
+        let stores = self.nodes().filter(may_have).map(NodeRow::copy);
+        stores.filter(|copy| self.is_present(*copy)).collect()
     }
 
     fn shown(

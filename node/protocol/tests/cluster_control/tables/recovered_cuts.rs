@@ -1,7 +1,7 @@
 //! Which stores an open cut waits for when a recovery did not hear all of them: each that may have gone on with a shard.
 
-use super::TablesHarness;
 use super::recovery::{MANAGERS, NOW, create, holds, known, placed, recovered, runs};
+use super::{TablesHarness, registration};
 use understudy_proto::ids::*;
 use understudy_protocol::tables::recovery::{Inventory, recover};
 use understudy_protocol::tables::*;
@@ -183,4 +183,29 @@ fn no_shard_waits_if_all_stores_answer() {
     let sealed = [back, nodes[1], nodes[2]];
     promote(&mut harness, shard, &sealed, LogPosition::new(1, 9));
     assert_eq!(harness.tables.shard(shard).unwrap().open_cuts, []);
+}
+
+/// A listed store gets the shard's records when it comes back.
+#[test]
+fn no_shard_waits_for_a_store_at_a_site_that_its_namespace_excludes() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+    let [allowed, excluded] = [(4, "eu"), (5, "us")].map(|(n, site)| {
+        let registration = Registration {
+            site: site.to_string(),
+            ..registration(&format!("n{n}"), n, "a")
+        };
+        harness.register_as(registration).unwrap()
+    });
+    let change = NamespaceChange {
+        sites: Some(vec!["eu".to_string()]),
+        ..NamespaceChange::default()
+    };
+    let name = "main".to_string();
+    let altered = harness.run(Command::ChangeNamespace { name, change });
+    altered.unwrap();
+    let found = [runs(nodes[2], shard, (1, 9), &harness.tables)];
+    let tables = recovered(&harness, &found).tables;
+    let row = tables.shard(shard).unwrap();
+    let listed = [nodes[0], allowed, excluded].map(|it| row.cut_lists(it.copy()));
+    assert_eq!(listed, [true, true, false]);
 }
