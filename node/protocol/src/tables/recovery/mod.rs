@@ -46,8 +46,9 @@ struct Inventories<'a> {
     stores: BTreeMap<NodeId, &'a Inventory>,
     /// The newest tables, and who told them. They count also if that store does not: the managers agreed on them.
     newest: Option<(NodeId, &'a KnownTables)>,
-    /// Nodes of the tables that did not answer.
-    missing: BTreeSet<NodeId>,
+    /// The stores that the tables name for their nodes, and that did not answer. Also where the node answers with another one: a store
+    /// that was set aside may have gone on with any shard before, like one whose node is silent.
+    missing: BTreeSet<CopyId>,
     /// A process that runs knows the newest change of a row: none changed since in a way that it could hear of.
     current: bool,
     /// Everybody answered, and the tables were followed by somebody: nothing is anywhere else.
@@ -243,6 +244,8 @@ impl Tables {
     /// Every node as its store says it is, and whoever joined since. A node of the tables keeps its name, whatever its process calls itself
     /// before managers answer. Of two nodes with one name the one with the higher id came later.
     fn take_in_nodes(&mut self, found: &mut Inventories, report: &mut RecoveryReport) {
+        let named = self.nodes().map(NodeRow::copy);
+        found.missing = named.filter(|copy| !found.has_store(*copy)).collect();
         for (id, inventory) in &found.stores {
             let Some(registration) = &inventory.registration else {
                 continue;
@@ -269,13 +272,11 @@ impl Tables {
         }
         for node in self.membership.nodes.values_mut() {
             if node.state == NodeState::Removed {
+                found.missing.retain(|copy| copy.node != node.id);
                 continue;
             }
             let inventory = found.stores.get(&node.id);
             node.go_on(inventory.copied());
-            if inventory.is_none() {
-                found.missing.insert(node.id);
-            }
             report.nodes.push(NodeFound {
                 node: node.id,
                 name: node.name.clone(),

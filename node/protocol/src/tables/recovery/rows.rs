@@ -34,7 +34,7 @@
 use super::report::{CopyFound, RecoveryAction, RecoveryReport, ShardFound};
 use super::{HeldCopy, Inventories};
 use crate::tables::state::Tables;
-use crate::tables::{Begun, Forced, NodeRow, ShardRow};
+use crate::tables::{Begun, Forced, NodeRow, NodeState, ShardRow};
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::ids::{
     CopyId, Epoch, Incarnation, LogPosition, NodeId, ProcessId, ShardId, Version,
@@ -82,13 +82,14 @@ impl Tables {
         for (id, row) in &mut rows {
             let copies = held.remove(id).unwrap_or_default();
             let shard = FoundShard::new(found, &nodes, copies, row, first);
-            let (epoch, stores) = (row.epoch, self.stores_that_may_have(row));
+            let may_have = |copy: &CopyId| self.may_have(row, *copy);
+            let any_store = self.nodes().map(NodeRow::copy).find(may_have);
+            let missing = found.missing.iter().copied().filter(may_have).collect();
+            let epoch = row.epoch;
             shard.open_forgotten_cuts(row, &self.naming.lost);
-            let action = shard.go_on(row, stores.first().copied());
+            let action = shard.go_on(row, any_store);
             shard.list_who_has_orphans(row, &self.naming.lost);
             if let Some(begun) = row.begun.filter(|_| found.strict) {
-                let is_missing = |copy: &CopyId| found.missing.contains(&copy.node);
-                let missing = stores.into_iter().filter(is_missing).collect();
                 row.open_cut(begun.epoch, LogPosition::ZERO, missing);
             }
             report
@@ -98,14 +99,14 @@ impl Tables {
         self.naming.shards = rows;
     }
 
-    /// Whether they answered or not.
-    fn stores_that_may_have(&self, row: &ShardRow) -> Vec<CopyId> {
+    /// Whether that store may have the shard, and no person gave it up.
+    fn may_have(&self, row: &ShardRow, copy: CopyId) -> bool {
         let namespace = self.namespace(row.namespace);
-        let may_have = |node: &&NodeRow| {
-            row.names(node.copy()) || namespace.is_none_or(|it| it.settings.allows_site(&node.site))
-        };
-        let stores = self.nodes().filter(may_have).map(NodeRow::copy);
-        stores.filter(|copy| self.is_present(*copy)).collect()
+        let is_allowed = |site| namespace.is_none_or(|it| it.settings.allows_site(site));
+        let node = self
+            .node(copy.node)
+            .filter(|node| node.state != NodeState::Removed);
+        node.is_some_and(|node| row.names(copy) || is_allowed(&node.site)) && !self.is_lost(copy)
     }
 
     fn shown(
@@ -359,9 +360,11 @@ impl<'a> FoundShard<'a> {
         }
     }
 
-    /// All nodes that were not asked.
+    /// All nodes of which a store was not asked.
     fn silent(&self, row: &ShardRow) -> usize {
-        self.unanswered(row).union(&self.found.missing).count()
+        let mut nodes = self.unanswered(row);
+        nodes.extend(self.found.missing.iter().map(|copy| copy.node));
+        nodes.len()
     }
 
     fn unanswered(&self, row: &ShardRow) -> BTreeSet<NodeId> {

@@ -209,3 +209,61 @@ fn no_shard_waits_for_a_store_at_a_site_that_its_namespace_excludes() {
     let listed = [nodes[0], allowed, excluded].map(|it| row.cut_lists(it.copy()));
     assert_eq!(listed, [true, true, false]);
 }
+
+/// What a node tells that has set its damaged store aside, and has kept no later tables than these.
+fn begins_empty(node: ProcessId, shard: ShardId, tables: &Tables) -> Inventory {
+    let store = StoreId(node.store.0 + 10);
+    Inventory {
+        tables: Some(known(tables)),
+        copies: Vec::new(),
+        ..holds(ProcessId { store, ..node }, shard, (0, 0))
+    }
+}
+
+/// n1 and n3 are cut off, and n2 takes over. A power cut ends the managers on its side, and damages its store before it has kept that row.
+#[test]
+fn a_store_is_waited_for_whose_node_answers_with_another() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+    let folder = harness.tables.clone();
+    let (epoch, preferred) = (Epoch(2), None);
+    let begin = RowOp::BeginFailover { epoch, preferred };
+    harness.change(shard, begin).unwrap();
+    goes_on_alone(&mut harness, shard, nodes[1]);
+
+    let found = [
+        runs(nodes[0], shard, (1, 9), &folder),
+        begins_empty(nodes[1], shard, &folder),
+        runs(nodes[2], shard, (1, 9), &folder),
+    ];
+    harness.tables = recover(folder, &found, MANAGERS, NOW).unwrap().tables;
+    let (row, copy) = (harness.tables.shard(shard).unwrap(), nodes[1].copy());
+    assert!(row.cut_lists(copy), "{row:?}");
+    assert!(row.begun.is_some_and(|begun| begun.epoch > epoch));
+
+    promote(
+        &mut harness,
+        shard,
+        &[nodes[0], nodes[2]],
+        LogPosition::new(1, 9),
+    );
+    harness.run(Command::DeclareStoreLost { copy }).unwrap();
+    assert_eq!(harness.tables.shard(shard).unwrap().open_cuts, []);
+}
+
+/// The only copy was placed at n2. Nobody had kept that row when the power failed everywhere, and damaged the store of n2.
+#[test]
+fn a_shard_is_not_placed_anew_that_a_store_which_was_set_aside_may_have() {
+    for mode in [ReplicationMode::Lazy, ReplicationMode::InSync] {
+        let (mut harness, main, nodes) = placed(mode);
+        let shard = create(&mut harness, "later", mode);
+        let restarted = |n: usize| Inventory {
+            tables: Some(known(&harness.tables)),
+            ..holds(nodes[n], main, (1, 9))
+        };
+        let empty = begins_empty(nodes[1], main, &harness.tables);
+        let tables = recovered(&harness, &[restarted(0), empty, restarted(2)]).tables;
+        let row = tables.shard(shard).unwrap();
+        assert!(row.cut_lists(nodes[1].copy()), "{row:?}");
+        assert_eq!(row.awaits_a_person(), mode == ReplicationMode::InSync);
+    }
+}
