@@ -46,8 +46,9 @@ struct Inventories<'a> {
     stores: BTreeMap<NodeId, &'a Inventory>,
     /// The newest tables, and who told them. They count also if that store does not: the managers agreed on them.
     newest: Option<(NodeId, &'a KnownTables)>,
-    /// The stores that the tables name for their nodes, and that did not answer. Also where the node answers with another one: a store
-    /// that was set aside may have gone on with any shard before, like one whose node is silent.
+    /// The stores that may have gone on beyond the tables, and are not among `stores`. Those that the tables name for their nodes, also
+    /// where the node answers with another one: a store that was set aside may have gone on with any shard before, like one whose node is
+    /// silent. And those that answer, do not speak for their node, and have an epoch that the tables lack: they were the node's since.
     missing: BTreeSet<CopyId>,
     /// A process that runs knows the newest change of a row: none changed since in a way that it could hear of.
     current: bool,
@@ -162,6 +163,7 @@ pub fn recover(
     tables.keep_feature_level(folder.feature_level(), inventories)?;
     found.strict = tables.is_strict();
     found.recovery = tables.next_recovery(inventories, now_ms);
+    found.missing = tables.missing_stores(&found, inventories);
     tables.take_in_nodes(&mut found, &mut report);
     tables.take_stores_back(&found, folder.revision);
     let remembered = tables.end_forgotten_sessions(inventories, now_ms);
@@ -241,11 +243,22 @@ impl Tables {
         Ok(())
     }
 
+    /// These tables are the newest that anybody remembers. Only a primary has acknowledged writes that no other copy has, so a store without
+    /// a later epoch than theirs has nothing that they do not wait for.
+    fn missing_stores(&self, found: &Inventories, answers: &[Inventory]) -> BTreeSet<CopyId> {
+        let is_later = |held: &HeldCopy| {
+            let known = self.shard(held.shard).map_or(Epoch::ZERO, |row| row.epoch);
+            held.present && held.promise.max(held.last.epoch) > known
+        };
+        let went_on = answers.iter().filter(|it| it.copies.iter().any(is_later));
+        let named = self.nodes().map(NodeRow::copy);
+        let stores = named.chain(went_on.filter_map(Inventory::copy));
+        stores.filter(|copy| !found.has_store(*copy)).collect()
+    }
+
     /// Every node as its store says it is, and whoever joined since. A node of the tables keeps its name, whatever its process calls itself
     /// before managers answer. Of two nodes with one name the one with the higher id came later.
     fn take_in_nodes(&mut self, found: &mut Inventories, report: &mut RecoveryReport) {
-        let named = self.nodes().map(NodeRow::copy);
-        found.missing = named.filter(|copy| !found.has_store(*copy)).collect();
         for (id, inventory) in &found.stores {
             let Some(registration) = &inventory.registration else {
                 continue;

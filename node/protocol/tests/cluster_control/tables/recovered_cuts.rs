@@ -267,3 +267,54 @@ fn a_shard_is_not_placed_anew_that_a_store_which_was_set_aside_may_have() {
         assert_eq!(row.awaits_a_person(), mode == ReplicationMode::InSync);
     }
 }
+
+/// n1 and n3 are cut off. Another machine takes the place of n2, gets a copy and takes over. A power cut ends the managers on its side before
+/// it has kept any tables. Both machines of n2 answer. So they do where the first machine is the one that came back and took over.
+#[test]
+fn a_store_is_waited_for_that_went_on_and_answers_beside_another_of_its_node() {
+    let modes = [ReplicationMode::Lazy, ReplicationMode::InSync];
+    for (mode, came_back) in modes.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+        let (mut harness, shard, nodes) = placed(mode);
+        let (mut folder, first) = (harness.tables.clone(), known(&harness.tables));
+        harness.is_down(nodes[1].node);
+        let second = harness.register("n2", 12, "a").unwrap();
+        let (named, last) = if came_back {
+            folder = harness.tables.clone();
+            harness.is_down(second.node);
+            let back = harness.register("n2", 2, "b").unwrap();
+            (begins_empty(nodes[1], shard, &folder), back)
+        } else {
+            let (epoch, copy, leaving) = (Epoch(1), second.copy(), false);
+            let added = RowOp::AddJoining { copy, leaving };
+            for op in [added, RowOp::Complete { epoch, copy }] {
+                harness.change(shard, op).unwrap();
+            }
+            if mode == ReplicationMode::InSync {
+                let entered = RowOp::AddInSync { epoch, copy };
+                harness.change(shard, entered).unwrap();
+            }
+            (holds(nodes[1], shard, (1, 3)), second)
+        };
+        let (epoch, preferred) = (Epoch(2), None);
+        let begin = RowOp::BeginFailover { epoch, preferred };
+        harness.change(shard, begin).unwrap();
+        goes_on_alone(&mut harness, shard, last);
+
+        let answers = |end| {
+            let passed_over = Inventory {
+                tables: Some(first.clone()).filter(|_| came_back),
+                ..holds(last, shard, end)
+            };
+            let [n1, n3] = [0, 2].map(|n| runs(nodes[n], shard, (1, 9), &folder));
+            let found = [n1, named.clone(), passed_over, n3];
+            let tables = recover(folder.clone(), &found, MANAGERS, NOW).unwrap();
+            tables.tables.shard(shard).unwrap().clone()
+        };
+        let row = answers((2, 12));
+        assert!(row.cut_lists(last.copy()), "{row:?}");
+        assert!(row.begun.is_some_and(|begun| begun.epoch > epoch));
+        // Nobody waits for one that has not gone on.
+        let row = answers((1, 5));
+        assert_eq!((row.begun, row.open_cuts), (None, Vec::new()));
+    }
+}
