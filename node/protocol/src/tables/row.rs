@@ -303,7 +303,7 @@ impl ShardRow {
         if self.open_cuts.len() < OPEN_CUTS_MAX {
             self.open_cuts.push(opened);
         } else if let Some(newest) = self.open_cuts.last_mut() {
-            newest.new_epoch = new_epoch;
+            newest.new_epoch = newest.new_epoch.max(new_epoch);
             newest.cut = newest.cut.min(cut);
             newest.stores.extend(opened.stores);
         }

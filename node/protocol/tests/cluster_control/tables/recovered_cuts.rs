@@ -318,3 +318,31 @@ fn a_store_is_waited_for_that_went_on_and_answers_beside_another_of_its_node() {
         assert_eq!((row.begun, row.open_cuts), (None, Vec::new()));
     }
 }
+
+/// n3 has missed many failovers, and a recovery. That is repeated before its failover has ended, when n3 is back and n2 has orphans.
+#[test]
+fn a_cut_that_takes_in_another_does_not_close_earlier() {
+    for failovers in [row::OPEN_CUTS_MAX - 1, row::OPEN_CUTS_MAX] {
+        let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+        let end = failovers as u64 + 1;
+        for epoch in 2..=end {
+            let last = LogPosition::new(epoch - 1, epoch);
+            let (epoch, preferred) = (Epoch(epoch), None);
+            let begin = RowOp::BeginFailover { epoch, preferred };
+            harness.change(shard, begin).unwrap();
+            promote(&mut harness, shard, &nodes[..2], last);
+        }
+        let tables = harness.tables.clone();
+        let mut found = [0, 1, 2].map(|n| runs(nodes[n], shard, (end, 99), &tables));
+        harness.tables = recovered(&harness, &found[..2]).tables;
+        let closes = |tables: &Tables| {
+            let cuts = &tables.shard(shard).unwrap().open_cuts;
+            cuts.last().unwrap().new_epoch
+        };
+        found[1].copies[0].orphans = 1;
+        found[2] = holds(nodes[2], shard, (1, 9));
+        let again = recovered(&harness, &found).tables;
+        assert!(again.shard(shard).unwrap().cut_lists(nodes[1].copy()));
+        assert_eq!(closes(&again), closes(&harness.tables));
+    }
+}
