@@ -246,7 +246,7 @@ impl<'a> FoundShard<'a> {
             if row.is_in_sync() && !self.choose_members(row) {
                 action = RecoveryAction::Person;
             }
-        } else if row.is_in_sync() && !self.is_certain(self.silent(row), row) {
+        } else if row.is_in_sync() && !self.is_certain(row) {
             // It may be cut off and follow old tables, while others committed without it.
             action = RecoveryAction::Person;
         }
@@ -320,7 +320,7 @@ impl<'a> FoundShard<'a> {
 
     /// The members of the in-sync set are those that have most. False: a whole set may be among the copies that are missing.
     fn choose_members(&self, row: &mut ShardRow) -> bool {
-        let certain = self.is_certain(self.missing(row), row);
+        let certain = self.is_certain(row);
         // Where nobody has anything, nothing was committed.
         if self.best.is_none()
             && let Some(copy) = self.somebody(row)
@@ -342,25 +342,17 @@ impl<'a> FoundShard<'a> {
     /// Whether so few nodes are missing that one of any set that committed something has answered. Where nobody remembers the newest
     /// tables, the minimum may have been lowered since, and a single copy may have committed alone. And what was committed before the row's
     /// time only its candidates have for sure.
-    fn is_certain(&self, missing: usize, row: &ShardRow) -> bool {
+    fn is_certain(&self, row: &ShardRow) -> bool {
         let least = row.min_in_sync.filter(|_| self.row_counts()).unwrap_or(1);
-        missing < least as usize
+        self.silent(row) < least as usize
     }
 
-    /// Whether the row tells who may have committed, and with how few.
+    /// Whether the row tells with how few a set may have committed.
     fn row_counts(&self) -> bool {
         self.found.current && self.has_candidate
     }
 
-    /// Nodes that may have a member of the set and were not asked. Where the row does not tell it can be any.
-    fn missing(&self, row: &ShardRow) -> usize {
-        match self.row_counts() {
-            true => self.unanswered(row).len(),
-            false => self.silent(row),
-        }
-    }
-
-    /// All nodes of which a store was not asked.
+    /// All nodes of which a store was not asked. Any may have entered the set: those that answer may have been cut off, also if they run.
     fn silent(&self, row: &ShardRow) -> usize {
         let mut nodes = self.unanswered(row);
         nodes.extend(self.found.missing.iter().map(|copy| copy.node));

@@ -256,3 +256,31 @@ fn a_shard_is_not_placed_a_second_time_when_no_node_answers() {
     };
     assert!(harness.change(shard, anew).is_err());
 }
+
+/// n2 and n3 are cut off with the folder's manager, and run on. n4 gets a copy in their place, and commits with n1. That side is lost.
+#[test]
+fn missing_stores_count_though_the_row_of_those_that_run_does_not_name_them() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
+    let fourth = harness.register("n4", 4, "a").unwrap();
+    let folder = harness.tables.clone();
+    let (epoch, copy, leaving) = (Epoch(1), fourth.copy(), false);
+    for node in &nodes[1..] {
+        leaves_the_set(&mut harness, shard, *node);
+    }
+    for op in [
+        RowOp::AddJoining { copy, leaving },
+        RowOp::Complete { epoch, copy },
+        RowOp::AddInSync { epoch, copy },
+    ] {
+        harness.change(shard, op).unwrap();
+    }
+    let row = harness.tables.shard(shard).unwrap();
+    assert!(row.commits() && row.in_sync == [nodes[0].copy(), copy].into());
+
+    let [n2, n3] = [1, 2].map(|n| runs(nodes[n], shard, (1, 9), &folder));
+    let n4 = runs(fourth, shard, (1, 20), &harness.tables);
+    harness.tables = folder;
+    let action = |found: &[Inventory]| recovered(&harness, found).report.shards[0].action;
+    assert_eq!(action(&[n2.clone(), n3.clone()]), RecoveryAction::Person);
+    assert_eq!(action(&[n2, n3, n4]), RecoveryAction::Failover);
+}
