@@ -46,9 +46,10 @@ struct Inventories<'a> {
     stores: BTreeMap<NodeId, &'a Inventory>,
     /// The newest tables, and who told them. They count also if that store does not: the managers agreed on them.
     newest: Option<(NodeId, &'a KnownTables)>,
-    /// The stores that may have gone on beyond the tables, and are not among `stores`. Those that the tables name for their nodes, also
-    /// where the node answers with another one: a store that was set aside may have gone on with any shard before, like one whose node is
-    /// silent. And those that answer, do not speak for their node, and have an epoch that the tables lack: they were the node's since.
+    /// The stores that may have gone on beyond the tables, and are not among `stores`. Those that the tables name anywhere, also where the
+    /// node answers with another one: a store that was set aside may have gone on with any shard before, like one whose node is silent,
+    /// and one that was replaced may have come back. And those that answer, do not speak for their node, and have an epoch that the tables
+    /// lack: they were the node's since.
     missing: BTreeSet<CopyId>,
     /// A process that runs knows the newest change of a row: none changed since in a way that it could hear of.
     current: bool,
@@ -244,14 +245,21 @@ impl Tables {
     }
 
     /// These tables are the newest that anybody remembers. Only a primary has acknowledged writes that no other copy has, so a store without
-    /// a later epoch than theirs has nothing that they do not wait for.
+    /// a later epoch than theirs has nothing that they do not wait for. A store that an earlier recovery missed may be named only by its
+    /// open cuts, and the epochs of that recovery say nothing of it.
     fn missing_stores(&self, found: &Inventories, answers: &[Inventory]) -> BTreeSet<CopyId> {
         let is_later = |held: &HeldCopy| {
             let known = self.shard(held.shard).map_or(Epoch::ZERO, |row| row.epoch);
             held.present && held.promise.max(held.last.epoch) > known
         };
         let went_on = answers.iter().filter(|it| it.copies.iter().any(is_later));
-        let named = self.nodes().map(NodeRow::copy);
+        let answered: BTreeSet<CopyId> = answers.iter().filter_map(Inventory::copy).collect();
+        let rows = || self.shards().values();
+        let unheard = rows().flat_map(|row| row.copies());
+        let unheard = unheard.filter(|copy| !answered.contains(copy));
+        let cuts = rows().flat_map(|row| &row.open_cuts);
+        let listed = cuts.flat_map(|cut| &cut.stores).copied();
+        let named = self.nodes().map(NodeRow::copy).chain(unheard).chain(listed);
         let stores = named.chain(went_on.filter_map(Inventory::copy));
         stores.filter(|copy| !found.has_store(*copy)).collect()
     }

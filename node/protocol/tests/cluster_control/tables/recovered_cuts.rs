@@ -346,3 +346,45 @@ fn a_cut_that_takes_in_another_does_not_close_earlier() {
         assert_eq!(closes(&again), closes(&harness.tables));
     }
 }
+
+/// Another machine took the place of n2, and the row still names the first. That came back on the side of the lost managers, and took over.
+#[test]
+fn a_store_is_waited_for_that_only_a_row_still_names() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+    harness.is_down(nodes[1].node);
+    let second = harness.register("n2", 12, "a").unwrap();
+    let folder = harness.tables.clone();
+    harness.is_down(second.node);
+    let back = harness.register("n2", 2, "b").unwrap();
+    let (epoch, preferred) = (Epoch(2), None);
+    let begin = RowOp::BeginFailover { epoch, preferred };
+    harness.change(shard, begin).unwrap();
+    goes_on_alone(&mut harness, shard, back);
+
+    let [n1, n3] = [0, 2].map(|n| runs(nodes[n], shard, (1, 9), &folder));
+    let found = [n1, begins_empty(nodes[1], shard, &folder), n3];
+    let tables = recover(folder, &found, MANAGERS, NOW).unwrap().tables;
+    let row = tables.shard(shard).unwrap();
+    assert!(row.cut_lists(back.copy()), "{row:?}");
+    assert!(row.begun.is_some_and(|begun| begun.epoch > epoch));
+}
+
+/// The only copy was placed at n2, whose machine then answers with another store. The recovery is repeated before a person has chosen.
+#[test]
+fn a_store_that_one_recovery_missed_is_missed_by_the_next() {
+    let (mut harness, main, nodes) = placed(ReplicationMode::InSync);
+    let shard = create(&mut harness, "later", ReplicationMode::InSync);
+    let restarted = |n: usize| Inventory {
+        tables: Some(known(&harness.tables)),
+        ..holds(nodes[n], main, (1, 9))
+    };
+    let empty = begins_empty(nodes[1], main, &harness.tables);
+    let found = [restarted(0), empty, restarted(2)];
+    for _ in 0..2 {
+        harness.tables = recovered(&harness, &found).tables;
+        let row = harness.tables.shard(shard).unwrap();
+        assert!(row.awaits_a_person(), "{row:?}");
+        // Without it the store drops what it does not know to be committed, and its cut closes.
+        assert!(row.begun.unwrap().uncertain);
+    }
+}
