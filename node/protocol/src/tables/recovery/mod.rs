@@ -49,7 +49,7 @@ struct Inventories<'a> {
     /// The stores that may have gone on beyond the tables, and are not among `stores`. Those that the tables name anywhere, also where the
     /// node answers with another one: a store that was set aside may have gone on with any shard before, like one whose node is silent,
     /// and one that was replaced may have come back. And those that answer, do not speak for their node, and have an epoch that the tables
-    /// lack: they were the node's since.
+    /// lack, or a longer log than all that speak: they were the node's since.
     missing: BTreeSet<CopyId>,
     /// A process that runs knows the newest change of a row: none changed since in a way that it could hear of.
     current: bool,
@@ -244,13 +244,17 @@ impl Tables {
         Ok(())
     }
 
-    /// These tables are the newest that anybody remembers. Only a primary has acknowledged writes that no other copy has, so a store without
-    /// a later epoch than theirs has nothing that they do not wait for. A store that an earlier recovery missed may be named only by its
-    /// open cuts, and the epochs of that recovery say nothing of it.
+    /// These tables are the newest that anybody remembers. A store has nothing that they do not wait for if it has no later epoch than
+    /// theirs, and no longer log than the stores that count: with one it may be the member of an in-sync set that has what the missing ones
+    /// committed. A store that an earlier recovery missed may be named only by its open cuts, and the epochs of that recovery say nothing
+    /// of it.
     fn missing_stores(&self, found: &Inventories, answers: &[Inventory]) -> BTreeSet<CopyId> {
+        let counted = found.copies();
         let is_later = |held: &HeldCopy| {
             let known = self.shard(held.shard).map_or(Epoch::ZERO, |row| row.epoch);
-            held.present && held.promise.max(held.last.epoch) > known
+            let logs = counted.get(&held.shard).into_iter().flatten();
+            let longest = logs.map(|(_, it)| it.last).max().unwrap_or_default();
+            held.present && (held.promise.max(held.last.epoch) > known || held.last > longest)
         };
         let went_on = answers.iter().filter(|it| it.copies.iter().any(is_later));
         let answered: BTreeSet<CopyId> = answers.iter().filter_map(Inventory::copy).collect();

@@ -284,3 +284,42 @@ fn missing_stores_count_though_the_row_of_those_that_run_does_not_name_them() {
     assert_eq!(action(&[n2.clone(), n3.clone()]), RecoveryAction::Person);
     assert_eq!(action(&[n2, n3, n4]), RecoveryAction::Failover);
 }
+
+/// As above, but the new member is another machine in the place of n4, and a power cut ends that side before it has kept any tables. Both
+/// machines of n4 answer. n1 does not, and has stayed primary, so no epoch shows that the second one went on.
+#[test]
+fn a_member_counts_as_missing_that_answers_beside_another_store_of_its_node() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
+    let first = harness.register("n4", 4, "a").unwrap();
+    let folder = harness.tables.clone();
+    harness.is_down(first.node);
+    let second = harness.register("n4", 14, "a").unwrap();
+    let (epoch, copy, leaving) = (Epoch(1), second.copy(), false);
+    for node in &nodes[1..] {
+        leaves_the_set(&mut harness, shard, *node);
+    }
+    for op in [
+        RowOp::AddJoining { copy, leaving },
+        RowOp::Complete { epoch, copy },
+        RowOp::AddInSync { epoch, copy },
+    ] {
+        harness.change(shard, op).unwrap();
+    }
+    let row = harness.tables.shard(shard).unwrap();
+    assert!(row.commits() && row.in_sync == [nodes[0].copy(), copy].into());
+
+    harness.tables = folder.clone();
+    let answers = |end| {
+        let [n2, n3] = [1, 2].map(|n| runs(nodes[n], shard, (1, 9), &folder));
+        let replaced = Inventory {
+            copies: Vec::new(),
+            ..runs(first, shard, (0, 0), &folder)
+        };
+        let found = recovered(&harness, &[n2, n3, replaced, holds(second, shard, end)]);
+        let is_listed = found.tables.shard(shard).unwrap().cut_lists(copy);
+        (found.report.shards[0].action, is_listed)
+    };
+    assert_eq!(answers((1, 20)), (RecoveryAction::Person, true));
+    // Others have all that it has.
+    assert_eq!(answers((1, 9)), (RecoveryAction::Failover, false));
+}
