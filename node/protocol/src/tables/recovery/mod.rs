@@ -161,6 +161,16 @@ pub fn recover(
     if found.newest_recovery() > folder.version().recovery {
         tables.keep_what_was_left_out(&folder, &mut found);
     }
+    let has_no_row = |(id, found): &(&NodeId, &&Inventory)| {
+        let holds = found.copies.iter().any(|held| held.present);
+        holds && found.registration.is_none() && tables.node(**id).is_none()
+    };
+    // Only its process tells how it is called. Without a row no cut can list it, and its copies would pass for none.
+    if let Some((node, _)) = found.stores.iter().find(has_no_row) {
+        return Err(format!(
+            "no tables know node {node}, whose folder was read: start that node, and name its address with --nodes"
+        ));
+    }
     tables.keep_feature_level(folder.feature_level(), inventories)?;
     found.strict = tables.is_strict();
     found.recovery = tables.next_recovery(inventories, now_ms);

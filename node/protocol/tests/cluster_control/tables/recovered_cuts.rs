@@ -1,6 +1,6 @@
 //! Which stores an open cut waits for when a recovery did not hear all of them: each that may have gone on with a shard.
 
-use super::recovery::{MANAGERS, NOW, create, holds, known, placed, recovered, runs};
+use super::recovery::{MANAGERS, NOW, create, holds, known, place, placed, recovered, runs};
 use super::{TablesHarness, registration};
 use understudy_proto::ids::*;
 use understudy_protocol::tables::recovery::{Inventory, recover};
@@ -386,5 +386,34 @@ fn a_store_that_one_recovery_missed_is_missed_by_the_next() {
         assert!(row.awaits_a_person(), "{row:?}");
         // Without it the store drops what it does not know to be committed, and its cut closes.
         assert!(row.begun.unwrap().uncertain);
+    }
+}
+
+/// n4 joins with the lost managers and gets the only copy, but has kept no tables. A person gives its folder, which does not tell its name.
+#[test]
+fn a_shard_is_not_placed_anew_that_the_folder_of_an_unknown_node_has() {
+    for mode in [ReplicationMode::Lazy, ReplicationMode::InSync] {
+        let (mut harness, main, nodes) = placed(mode);
+        let shard = create(&mut harness, "later", mode);
+        let folder = harness.tables.clone();
+        let fourth = harness.register("n4", 4, "a").unwrap();
+        place(&mut harness, shard, &[fourth]);
+
+        let answers = |n4: Inventory| {
+            let [n1, n2, n3] = [0, 1, 2].map(|n| runs(nodes[n], main, (1, 9), &folder));
+            recover(folder.clone(), &[n1, n2, n3, n4], MANAGERS, NOW)
+        };
+        let started = holds(fourth, shard, (1, 20));
+        let read = Inventory {
+            registration: None,
+            ..started.clone()
+        };
+        // A placement would give its log positions to other records.
+        let refused = answers(read).map(|found| found.report).unwrap_err();
+        assert!(refused.contains("no tables know node 4"), "{refused}");
+
+        let tables = answers(started).unwrap().tables;
+        let row = tables.shard(shard).unwrap();
+        assert!(row.promotable().eq([fourth.copy()]), "{row:?}");
     }
 }
