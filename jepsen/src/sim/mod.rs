@@ -2,7 +2,8 @@
 //!
 //! `world` says what can happen, drawn from the seed, and `setup` how the cluster begins; `simulation` runs it. `node`, `managers` and
 //! `client` are the twins of the real ones; `workload` is what clients do, and `programs` what others do; `network`, `node/disk.rs`,
-//! `faults`, `lasting`, `stop` and `recovery` make it hard; `checks` and `rest` look, and `history` is what clients saw. `seeds` runs many worlds.
+//! `faults`, `lasting`, `stop` and `recovery` make it hard; `checks` and `rest` look, `patience` says for how long, and `history` is what
+//! clients saw. `seeds` runs many worlds.
 
 mod agent;
 mod checks;
@@ -18,6 +19,7 @@ mod lasting;
 mod managers;
 mod network;
 mod node;
+mod patience;
 mod programs;
 mod recovery;
 mod releases;

@@ -17,6 +17,7 @@ use super::history::History;
 use super::managers::Managers;
 use super::network::Endpoint;
 use super::node::Host;
+use super::patience::{CONVERGE_US, Patience};
 use super::programs::Programs;
 use super::releases::Releases;
 use super::seed_report::{SeedReport, SeedResult, Statistics};
@@ -31,8 +32,6 @@ use understudy_protocol::tables::Command;
 
 /// Faults begin after the cluster had this time to start.
 pub(super) const START_US: u64 = 2_500_000;
-/// After the last fault everything has to be well within this time: waits for leases, elections, retries, full copies.
-const CONVERGE_US: u64 = 60_000_000;
 /// Between two looks whether it is.
 const LOOK_US: u64 = 200_000;
 /// No seed needs so many; beyond it something asks again and again without end.
@@ -349,12 +348,11 @@ impl Simulation {
     }
 
     fn converge(&mut self, working: bool) -> Result<(), String> {
-        let deadline = self.env.now_us() + CONVERGE_US;
+        let mut patience = Patience::new(self.env.now_us());
         let mut missing = None;
         while !self.is_over() {
             // Some more work at first; then the clients rest, or nothing would ever be equal.
-            let left = deadline - self.env.now_us();
-            let rest = !working || left < CONVERGE_US - 1_000_000;
+            let rest = !working || self.env.now_us() - patience.began_us > 1_000_000;
             self.clients
                 .iter_mut()
                 .for_each(|client| client.resting = rest);
@@ -372,7 +370,7 @@ impl Simulation {
             if rest && missing.is_none() {
                 return Ok(());
             }
-            if self.env.now_us() >= deadline {
+            if patience.is_over(self) {
                 break;
             }
         }

@@ -462,11 +462,13 @@ impl Simulation {
     pub(in crate::sim) fn others_can_lead(&self, node: usize) -> bool {
         // With a minimum of one the set may be about to shrink to the very copy that is lost: then nobody may be promoted.
         let alone = |row: &ShardRow| row.min_in_sync == Some(1);
-        let rows = self.managers.tables().shards().values();
         let host_of = |copy: CopyId| self.env.hosts.get(&copy.node).copied();
-        rows.into_iter().all(|row| {
+        let process = self.hosts[node].process.as_ref();
+        self.managers.tables().shards().iter().all(|(shard, row)| {
             let free = !alone(row) && !Simulation::waits_for(row, host_of, node);
-            let mut candidates = row.candidates();
+            // Its last heartbeat may be on its way, and the managers know no better than to grant what it asks.
+            let stays = |copy: &CopyId| process.is_none_or(|it| !it.gives_up(*shard, *copy));
+            let mut candidates = row.candidates().filter(stays);
             free && candidates.any(|copy| self.is_elsewhere(copy, node))
         })
     }

@@ -12,9 +12,9 @@ use crate::sim::releases::Releases;
 use crate::sim::sites::Sites;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{
-    ClientId, Epoch, ProcessId, RequestId, Revision, Sequence, ShardId, StoreId,
+    ClientId, CopyId, Epoch, ProcessId, RequestId, Revision, Sequence, ShardId, StoreId,
 };
-use understudy_protocol::control::message::{Condition, ExitReport};
+use understudy_protocol::control::message::{Ask, Condition, ExitReport};
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::invariants::Holder;
 use understudy_protocol::shard::Replica;
@@ -122,6 +122,14 @@ impl Process {
 
     pub fn replica(&self, shard: ShardId) -> Option<&Replica> {
         self.running()?.copies.get(shard)
+    }
+
+    /// Whether it asks the managers that this copy of the shard is no secondary any more.
+    pub fn gives_up(&self, shard: ShardId, copy: CopyId) -> bool {
+        let mut asks = self.running().into_iter().flat_map(|it| it.control.asks());
+        asks.any(|ask| {
+            ask.shard() == shard && matches!(ask, Ask::MarkJoining { copy: it, .. } if *it == copy)
+        })
     }
 
     /// Whether its copy has contents that were found damaged.

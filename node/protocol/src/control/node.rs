@@ -306,6 +306,11 @@ impl NodeControl {
         self.asks.remove(ask);
     }
 
+    /// What is asked for and not withdrawn.
+    pub fn asks(&self) -> impl Iterator<Item = &Ask> {
+        self.asks.iter()
+    }
+
     /// Where the updates of a shard come from. Told again and again, for as long as the shard is claimed.
     pub fn writers(&mut self, shares: WriterShares) {
         let shard = shares.shard;
