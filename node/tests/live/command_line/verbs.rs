@@ -553,7 +553,8 @@ async fn the_cluster_is_shown_and_run() {
     );
     let settings = world.json(0, &["cluster", "settings", "--lease-ms", "0"]);
     assert_eq!(settings["lease_derived"], true);
-    for max in ["9", "0"] {
+    let known = understudy_protocol::features::FeatureLevel::KNOWN.to_string();
+    for max in [known.as_str(), "0"] {
         let settings = world.json(0, &["cluster", "settings", "--feature-level-max", max]);
         assert_eq!(settings["feature_level_max"].to_string(), max);
     }

@@ -174,8 +174,11 @@ async fn a_node_with_a_full_disk_gives_its_primaries_away_and_takes_writes_again
     its_copies_answer(&cluster, node).await;
     // Without any room even the promise to a new primary fails, and still nobody has to replace the disk.
     disk.fill_to(0);
-    let moved = client.cluster().transfer(NAMESPACE, 0, None).await;
-    assert_ne!(moved.unwrap().primary, node);
+    // Each of the others is asked to lead, and one of them does not yet.
+    for other in (1..=u64::from(NODES)).filter(|other| *other != node) {
+        let moved = client.cluster().transfer(NAMESPACE, 0, Some(other)).await;
+        assert_eq!(moved.unwrap().primary, other);
+    }
     assert!(!writes_fail(&cluster, VICTIM).await, "its disk is sound");
 
     std::fs::remove_file(filler).unwrap();

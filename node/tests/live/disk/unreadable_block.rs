@@ -2,6 +2,7 @@
 //! the node serves on, and gets its copies again where others have them.
 
 use crate::asked;
+use crate::damage;
 use crate::serving;
 use crate::unreadable;
 use std::time::{Duration, Instant};
@@ -16,6 +17,8 @@ const NODE: &str = "node-2";
 
 async fn plant(cluster: &mut LocalCluster, folder: &tempfile::TempDir) {
     cluster.stop_member(NODE).await.unwrap();
+    // With nothing left in its journal. Otherwise the start itself may meet the block, and notes it without ending.
+    damage::raw(&folder.path().join(NODE), |_| {});
     unreadable::plant(&folder.path().join(NODE));
     cluster.restart(NODE).unwrap();
 }
