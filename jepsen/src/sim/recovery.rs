@@ -6,7 +6,9 @@ use super::faults::FaultKind;
 use super::node::Host;
 use super::simulation::Simulation;
 use crate::dice::Dice;
-use understudy_protocol::tables::recovery::{HeldCopy, Inventory, KnownTables, recover};
+use understudy_protocol::tables::recovery::{
+    HeldCopy, Inventory, KnownTables, Recovered, RecoveryAction, recover,
+};
 use understudy_protocol::tables::{SessionState, Tables};
 
 /// The clients work for so long before.
@@ -71,15 +73,25 @@ impl Simulation {
         }
         self.run_until(self.env.now_us() + recovery.after_us);
         let lost = self.managers.tables().clone();
-        let hosts = self.hosts.iter().filter(|host| host.process.is_some());
-        let found: Vec<Inventory> = hosts.map(|host| self.inventory(host, &lost)).collect();
-        let now_ms = super::env::wall_ms(self.env.now_us());
-        let recovered = recover(folder, &found, "managers", now_ms)?;
+        let mut recovered = self.recovered(&folder, &lost)?;
+        let mut shards = recovered.report.shards.iter();
+        if recovery.silent.is_some() && shards.any(|it| it.action == RecoveryAction::Person) {
+            // Another store is missing beside the silent one. The manual says to start its node, and to look again.
+            self.run_until(self.env.now_us() + 2 * FAILOVER_US);
+            recovered = self.recovered(&folder, &lost)?;
+        }
         self.env.note(format_args!("THE MANAGERS ARE RECOVERED"));
         self.managers.replace(recovered.tables, &mut self.env);
         self.disturbances
             .everything(self.env.now_us() + FAILOVER_US);
         Ok(lost)
+    }
+
+    fn recovered(&self, folder: &Tables, followed: &Tables) -> Result<Recovered, String> {
+        let hosts = self.hosts.iter().filter(|host| host.process.is_some());
+        let found: Vec<Inventory> = hosts.map(|host| self.inventory(host, followed)).collect();
+        let now_ms = super::env::wall_ms(self.env.now_us());
+        recover(folder.clone(), &found, "managers", now_ms)
     }
 
     fn inventory(&self, host: &Host, followed: &Tables) -> Inventory {
