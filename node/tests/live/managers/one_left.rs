@@ -3,10 +3,22 @@
 use crate::{asked, real};
 use rustix::process::Signal;
 use serde_json::Value;
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, TcpStream};
 use std::time::{Duration, Instant};
-use understudy_tools::local_cluster::http_get;
 
 const PATIENCE: Duration = Duration::from_secs(60);
+
+/// The page waits more than a second for a leader, which is longer than `http_get` does.
+fn page_at(port: u16) -> String {
+    let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap();
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    let request = b"GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
+    stream.write_all(request).unwrap();
+    let mut page = Vec::new();
+    stream.read_to_end(&mut page).unwrap();
+    String::from_utf8_lossy(&page).into_owned()
+}
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
@@ -46,7 +58,7 @@ async fn the_last_manager_tells_what_it_knows_though_its_leader_is_gone() {
     }
     let began = Instant::now();
     loop {
-        let (_, page) = http_get(last.ports.admin, "/").await.unwrap_or_default();
+        let page = page_at(last.ports.admin);
         if page.contains("node-1") && page.contains("hears no leader") {
             break;
         }
