@@ -6,10 +6,12 @@ use super::faults::FaultKind;
 use super::node::Host;
 use super::simulation::Simulation;
 use crate::dice::Dice;
+use std::collections::BTreeSet;
+use understudy_proto::{CopyId, LogPosition, ShardId};
 use understudy_protocol::tables::recovery::{
     HeldCopy, Inventory, KnownTables, Recovered, RecoveryAction, recover,
 };
-use understudy_protocol::tables::{SessionState, Tables};
+use understudy_protocol::tables::{Command, Forced, SessionState, ShardRow, Tables};
 
 /// The clients work for so long before.
 const WORK_US: u64 = 500_000;
@@ -85,6 +87,31 @@ impl Simulation {
         self.disturbances
             .everything(self.env.now_us() + FAILOVER_US);
         Ok(lost)
+    }
+
+    /// Stores that were destroyed never answer. Where they are so many that a shard waits for a person, that one takes the proposed copy.
+    pub(super) fn choose_beside_destroyed_stores(&mut self) {
+        let is_gone = |copy: &&CopyId| self.hosts.iter().all(|host| host.store != copy.store);
+        let choice = |(shard, row): (&ShardId, &ShardRow)| {
+            let listed = row.open_cuts.iter().flat_map(|cut| &cut.stores);
+            let gone: BTreeSet<&CopyId> = listed.filter(is_gone).collect();
+            let proposed = row.forcing().filter(|_| row.awaits_a_person())?;
+            (gone.len() >= row.min_in_sync? as usize).then_some(Command::ForcePromotion {
+                shard: *shard,
+                revision: row.revision,
+                forced: Forced {
+                    copy: proposed.copy,
+                    least: LogPosition::ZERO,
+                    stopped: None,
+                },
+            })
+        };
+        let rows = self.managers.tables().shards().iter();
+        let choices: Vec<Command> = rows.filter_map(choice).collect();
+        for command in choices {
+            self.env.note(format_args!("A PERSON says {command:?}"));
+            self.managers.command(command, &mut self.env);
+        }
     }
 
     fn recovered(&self, folder: &Tables, followed: &Tables) -> Result<Recovered, String> {

@@ -362,6 +362,7 @@ impl Simulation {
             self.keep_all_in_use();
             self.take_stores_back();
             self.say_that_lost_primaries_stopped();
+            self.choose_beside_destroyed_stores();
             self.run_until(self.env.now_us() + LOOK_US);
             let before = std::mem::replace(&mut missing, self.missing());
             if let Some(what) = missing.as_ref().filter(|_| missing != before) {
