@@ -428,7 +428,7 @@ pub(super) fn io_error(doing: &str, error: &io::Error) -> OpenError {
 pub(super) fn unfit(why: Unfit) -> OpenError {
     match why {
         Unfit::Damaged(why) => OpenError::Damaged(why),
-        Unfit::Io(error) => io_error("put its write-ahead log in order", &error),
+        Unfit::Io(error) => io_error("put its journal or RocksDB's log in order", &error),
     }
 }
 
