@@ -56,3 +56,28 @@ fn all_namespaces_together_have_no_more_shards_than_the_limit() {
     harness.run(Command::DeleteNamespace { name }).unwrap();
     harness.create("more", 1).unwrap();
 }
+
+#[test]
+fn all_names_together_take_no_more_bytes_than_the_limit() {
+    const BYTES: usize = 64 * 1_024;
+    let mut harness = TablesHarness::default();
+    // With its name each takes exactly so many bytes.
+    let mut bind = |number: usize, endpoints: usize| {
+        let name = format!("{number:08}");
+        let mut endpoints = vec!["e".repeat(1_024); endpoints];
+        endpoints[0].truncate(1_024 - name.len());
+        harness.run(Command::Bind {
+            name,
+            endpoints,
+            lease_ms: None,
+            revision: None,
+        })
+    };
+    let count = limits::BINDINGS_BYTES_MAX / BYTES;
+    for number in 0..count {
+        bind(number, 64).unwrap();
+    }
+    assert_eq!(limit(bind(count, 1)), Some(limits::BINDINGS_BYTES_MAX));
+    bind(0, 63).expect("it takes less than before");
+    bind(count, 1).unwrap();
+}
