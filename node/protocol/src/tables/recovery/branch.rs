@@ -3,17 +3,13 @@
 //! Both have only what was committed, so the higher version is the newer one, unless the folder's managers were set back to an earlier
 //! state and went on from there before a node told them so. They gave revisions a second time. If the node has a change that the folder
 //! does not, the two have parted, and the node's tables count: the copies went by them.
-//!
-//! Such managers may also have given ids of shards again. The shards that had them first would pass for deleted, and the copies of missing
-//! stores would go. So where a store is missing, the folder's shards above all that the node knows count as unknown. So they do where a node
-//! has a copy of one that its own tables do not show: it restarted before it had kept them.
 
-use super::{Inventories, Inventory, KnownTables};
+use super::KnownTables;
 use crate::tables::sessions::SessionState;
 use crate::tables::state::Tables;
 use crate::tables::watch::Changed;
 use std::collections::BTreeSet;
-use understudy_proto::ids::{ClientId, Revision, ShardId};
+use understudy_proto::ids::{ClientId, Revision};
 
 impl Tables {
     pub(super) fn is_older_than(&self, known: &KnownTables) -> bool {
@@ -21,24 +17,6 @@ impl Tables {
         // A recovery by an earlier version has no number, but it keeps no change of the time before.
         let is_near = known.recovery == own.recovery && self.changes_after(known.revision).is_ok();
         known.version() > own || (is_near && self.parts_from(known))
-    }
-
-    /// These tables may have been taken over from a node, in place of the `folder`'s.
-    pub(super) fn doubt_last_shards(&mut self, folder: &Tables, found: &Inventories) {
-        let last = |tables: &Tables| tables.shards().keys().next_back().copied();
-        let named = last(self).unwrap_or(ShardId::ZERO);
-        let Some(given) = last(folder).filter(|given| *given > named) else {
-            return;
-        };
-        let has_later_copy = |store: &&Inventory| {
-            let rows = store.tables.iter().flat_map(|known| &known.shards);
-            let shown = rows.map(|(shard, _)| *shard).fold(named, ShardId::max);
-            let mut held = store.copies.iter().filter(|held| held.present);
-            held.any(|held| shown < held.shard && held.shard <= given)
-        };
-        if !found.all || found.stores.values().any(has_later_copy) {
-            self.naming.unknown.push((named.next(), given));
-        }
     }
 
     /// Of nodes and namespaces only what every version keeps is compared.

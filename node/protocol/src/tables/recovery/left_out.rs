@@ -1,15 +1,18 @@
-//! Namespaces that the tables lack, though they may not be deleted: an earlier recovery did not know them, or a restore brought them since.
+//! Shards that the tables lack, though they may not be deleted.
 //!
-//! Later tables of the same managers lack a shard only if it was deleted. Those of managers that were recovered since may never have had
-//! it: they kept its id among the unknown ones, but nodes are not told of these. So where the nodes follow another recovery than the
-//! folder does, no shard counts as deleted, and a namespace of the folder comes back if its copies are still there. Only a node that
-//! missed a deletion can bring one back that is not wanted, and then a person deletes it again.
+//! A deletion leaves no row: an id counts as deleted because it was given, and has none. So it is as certain as it is that nobody has that
+//! id with a row in other tables. Either all deletions hold, or none does and all ids without a row are unknown. Then a node that missed
+//! a deletion keeps its copies. They hold if all stores answered, and nothing shows other tables:
 //!
-//! A restore gives the ids of its backup again, so whatever any tables count as deleted may have come back after them. A deletion holds
-//! only if all stores answered, and no copy without a row has an epoch as high as a restore gives. Then nobody has written to a restored
-//! shard, and a restore that was under way can be repeated. Otherwise a node that missed a deletion keeps those copies.
+//! - **Another recovery.** Its managers may never have had the shard. They kept its id among the unknown ones, but nodes are not told of
+//!   these. A namespace of the folder even comes back if its copies are still there. Only a node that missed a deletion can bring one
+//!   back that is not wanted, and then a person deletes it again.
+//! - **A restore** gives the ids of its backup again. A copy without a row shows it by an epoch as high as a restore gives. Without one
+//!   nobody has written to a restored shard, and a restore that was under way can be repeated.
+//! - **Managers that were set back** (`branch`) gave ids a second time, so the folder's count of ids says nothing of the tables of a node.
+//!   A copy above all shards that these show may be of a namespace that was made after them.
 
-use super::{HeldCopy, Inventories};
+use super::{HeldCopy, Inventories, Inventory};
 use crate::tables::apply::EPOCHS;
 use crate::tables::membership::{NodeRow, NodeState};
 use crate::tables::naming::{Namespace, Naming};
@@ -17,8 +20,11 @@ use crate::tables::state::Tables;
 use understudy_proto::ids::{NodeId, ShardId};
 
 impl Tables {
-    /// These tables were taken over from a node, in place of the `folder`'s.
-    pub(super) fn keep_what_was_left_out(&mut self, folder: &Tables, found: &mut Inventories) {
+    /// These tables may have been taken over from a node, in place of the `folder`'s.
+    pub(super) fn take_back_what_was_left_out(&mut self, folder: &Tables, found: &mut Inventories) {
+        if !found.were_recovered_since(folder) {
+            return;
+        }
         let copies = found.copies();
         let is_held = |shard: ShardId| {
             let mut held = copies.get(&shard).into_iter().flatten();
@@ -31,15 +37,39 @@ impl Tables {
                 found.current = false;
             }
         }
-        self.naming.unknown = self.naming.gaps();
     }
 
-    /// These tables are the newest that anybody remembers.
-    pub(super) fn keep_what_may_be_restored(&mut self, found: &Inventories) {
-        let mut held = found.stores.values().flat_map(|store| &store.copies);
-        let has_served =
-            |held: &HeldCopy| self.shard(held.shard).is_none() && held.last.epoch.0 >= EPOCHS;
-        if !found.all || held.any(has_served) {
+    /// These tables are the newest that anybody remembers. `of_a_node`: they were taken over, in place of the `folder`'s.
+    pub(super) fn doubt_deletions(
+        &mut self,
+        folder: &Tables,
+        found: &Inventories,
+        of_a_node: bool,
+    ) {
+        let named = self
+            .shards()
+            .keys()
+            .next_back()
+            .copied()
+            .unwrap_or_default();
+        let shows_other_tables = |store: &Inventory| {
+            let rows = store.tables.iter().flat_map(|known| &known.shards);
+            let shown = rows.map(|(shard, _)| *shard).fold(named, ShardId::max);
+            let is_later = |held: &HeldCopy| of_a_node && held.present && held.shard > shown;
+            let mut held = store
+                .copies
+                .iter()
+                .filter(|it| self.shard(it.shard).is_none());
+            held.any(|held| {
+                held.last.epoch.0 >= EPOCHS
+                    || (is_later(held) && held.shard <= folder.naming.last_shard)
+            })
+        };
+        let mut stores = found.stores.values();
+        if !found.all
+            || found.were_recovered_since(folder)
+            || stores.any(|it| shows_other_tables(it))
+        {
             self.naming.unknown = self.naming.gaps();
         }
     }

@@ -12,6 +12,7 @@ mod held;
 mod left_out;
 mod report;
 mod rows;
+mod stores;
 mod version;
 
 pub use held::{HeldCopy, Inventory, KnownTables};
@@ -24,8 +25,8 @@ use super::invariants::faults;
 use super::membership::{LaunchId, NodeRow, NodeState, Registration};
 use super::state::Tables;
 use crate::features::{Feature, FeatureLevel};
-use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::ids::{CopyId, Epoch, Incarnation, NamespaceId, NodeId, Revision, ShardId};
+use stores::Inventories;
+use understudy_proto::ids::{Epoch, Incarnation, NamespaceId, NodeId, Revision, ShardId};
 
 /// Revisions that the lost managers may have given beyond all that anybody remembers: a thousand a second for eleven days.
 pub(super) const REVISIONS: u64 = 1_000_000_000;
@@ -39,101 +40,6 @@ pub(super) const UNKNOWN: u64 = 1_000_000;
 pub struct Recovered {
     pub tables: Tables,
     pub report: RecoveryReport,
-}
-
-/// Everything that answered, by node.
-struct Inventories<'a> {
-    stores: BTreeMap<NodeId, &'a Inventory>,
-    /// The newest tables, and who told them. They count also if that store does not: the managers agreed on them.
-    newest: Option<(NodeId, &'a KnownTables)>,
-    /// The stores that may have gone on beyond the tables, and are not among `stores`. Those that the tables name anywhere, also where the
-    /// node answers with another one: a store that was set aside may have gone on with any shard before, like one whose node is silent,
-    /// and one that was replaced may have come back. And those that answer, do not speak for their node, and have an epoch that the tables
-    /// lack, or a longer log than all that speak: they were the node's since.
-    missing: BTreeSet<CopyId>,
-    /// A process that runs knows the newest change of a row: none changed since in a way that it could hear of.
-    current: bool,
-    /// Everybody answered, and the tables were followed by somebody: nothing is anywhere else.
-    all: bool,
-    /// As in the surroundings of a row's change.
-    strict: bool,
-    /// The number of this recovery, which no other has.
-    recovery: u64,
-}
-
-impl<'a> Inventories<'a> {
-    /// A machine that was replaced may answer beside its successor, or without it. It does not speak for the node: the successor may run,
-    /// and have epochs and writes of which nobody else knows. So the store counts that the newest tables name. Another one counts only if
-    /// no tables knew it, for then it came after them. A node that was removed does not count at all: its name may be another's by now.
-    fn new(found: &'a [Inventory], folder: &Tables) -> Inventories<'a> {
-        let told = |it: &'a Inventory| Some((it.node?, it.tables.as_ref()?));
-        let told = || found.iter().filter_map(told);
-        let newest = told().max_by_key(|(node, known)| (known.version(), *node));
-        let nodes: Vec<&NodeRow> = match newest.filter(|(_, it)| folder.is_older_than(it)) {
-            Some((_, known)) => known.nodes.iter().collect(),
-            None => folder.nodes().collect(),
-        };
-        let named: BTreeSet<CopyId> = nodes.iter().map(|node| node.copy()).collect();
-        let removed = nodes.iter().filter(|it| it.state == NodeState::Removed);
-        let removed: BTreeSet<NodeId> = removed.map(|node| node.id).collect();
-        let rank = |found: &Inventory| {
-            let is_named = found.copy().is_some_and(|copy| named.contains(&copy));
-            (is_named, found.process.is_some())
-        };
-        let was_replaced = |inventory: &Inventory| {
-            inventory.copy().is_some_and(|copy| {
-                let own = inventory.tables.iter().flat_map(|known| &known.nodes);
-                let mut earlier = own.chain(folder.nodes());
-                let was_known = folder.is_lost(copy) || earlier.any(|node| node.copy() == copy);
-                was_known && named.iter().any(|it| it.node == copy.node && *it != copy)
-            })
-        };
-        let mut stores: BTreeMap<NodeId, &Inventory> = BTreeMap::new();
-        for inventory in found.iter().filter(|it| !was_replaced(it)) {
-            let Some(node) = inventory.node.filter(|node| !removed.contains(node)) else {
-                continue;
-            };
-            let known = stores.get(&node);
-            if known.is_none_or(|known| rank(known) < rank(inventory)) {
-                stores.insert(node, inventory);
-            }
-        }
-        let changed = told().map(|(_, known)| known.naming_revision()).max();
-        let followed = stores.values().filter(|found| found.follows);
-        let followed = followed.filter_map(|found| Some(found.tables.as_ref()?.revision));
-        let followed = followed.max();
-        Inventories {
-            current: followed.is_some() && followed >= changed.max(Some(folder.naming.revision)),
-            stores,
-            newest,
-            missing: BTreeSet::new(),
-            all: false,
-            strict: false,
-            recovery: 0,
-        }
-    }
-
-    /// The last one that a node has heard of.
-    fn newest_recovery(&self) -> u64 {
-        self.newest.map_or(0, |(_, known)| known.recovery)
-    }
-
-    fn has_store(&self, copy: CopyId) -> bool {
-        let found = self.stores.get(&copy.node);
-        found.is_some_and(|found| found.store == copy.store)
-    }
-
-    /// What answered of each shard.
-    fn copies(&self) -> BTreeMap<ShardId, Vec<(CopyId, HeldCopy)>> {
-        let mut copies: BTreeMap<ShardId, Vec<_>> = BTreeMap::new();
-        for found in self.stores.values() {
-            let Some(copy) = found.copy() else { continue };
-            for held in &found.copies {
-                copies.entry(held.shard).or_default().push((copy, *held));
-            }
-        }
-        copies
-    }
 }
 
 /// Makes the tables that new managers begin with, from `tables` that have only committed changes. `managers`: below this name the lost ones
@@ -158,9 +64,7 @@ pub fn recover(
     let mut found = Inventories::new(inventories, &tables);
     let folder = tables.clone();
     report.newer = tables.take_over_newest(&found);
-    if found.newest_recovery() > folder.version().recovery {
-        tables.keep_what_was_left_out(&folder, &mut found);
-    }
+    tables.take_back_what_was_left_out(&folder, &mut found);
     let has_no_row = |(id, found): &(&NodeId, &&Inventory)| {
         let holds = found.copies.iter().any(|held| held.present);
         holds && found.registration.is_none() && tables.node(**id).is_none()
@@ -174,8 +78,8 @@ pub fn recover(
     tables.keep_feature_level(folder.feature_level(), inventories)?;
     found.strict = tables.is_strict();
     found.recovery = tables.next_recovery(inventories, now_ms);
-    found.missing = tables.missing_stores(&found, inventories);
-    tables.take_in_nodes(&mut found, &mut report);
+    found.missing = tables.missing_stores(&found);
+    tables.take_in_nodes(&folder, &mut found, &mut report);
     tables.take_stores_back(&found, folder.revision);
     let remembered = tables.end_forgotten_sessions(inventories, now_ms);
     tables.revision = found.revision_after(tables.newest_revision(inventories));
@@ -183,8 +87,7 @@ pub fn recover(
     if !found.all {
         tables.note_unremembered(remembered, now_ms);
     }
-    tables.keep_what_may_be_restored(&found);
-    tables.doubt_last_shards(&folder, &found);
+    tables.doubt_deletions(&folder, &found, report.newer.is_some());
     tables.recover_rows(&found, &mut report);
     tables.reserve_ids(&found, &mut report);
     tables.raise_floor(inventories);
@@ -254,33 +157,14 @@ impl Tables {
         Ok(())
     }
 
-    /// These tables are the newest that anybody remembers. A store has nothing that they do not wait for if it has no later epoch than
-    /// theirs, and no longer log than the stores that count: with one it may be the member of an in-sync set that has what the missing ones
-    /// committed. A store that an earlier recovery missed may be named only by its open cuts, and the epochs of that recovery say nothing
-    /// of it.
-    fn missing_stores(&self, found: &Inventories, answers: &[Inventory]) -> BTreeSet<CopyId> {
-        let counted = found.copies();
-        let is_later = |held: &HeldCopy| {
-            let known = self.shard(held.shard).map_or(Epoch::ZERO, |row| row.epoch);
-            let logs = counted.get(&held.shard).into_iter().flatten();
-            let longest = logs.map(|(_, it)| it.last).max().unwrap_or_default();
-            held.present && (held.promise.max(held.last.epoch) > known || held.last > longest)
-        };
-        let went_on = answers.iter().filter(|it| it.copies.iter().any(is_later));
-        let answered: BTreeSet<CopyId> = answers.iter().filter_map(Inventory::copy).collect();
-        let rows = || self.shards().values();
-        let unheard = rows().flat_map(|row| row.copies());
-        let unheard = unheard.filter(|copy| !answered.contains(copy));
-        let cuts = rows().flat_map(|row| &row.open_cuts);
-        let listed = cuts.flat_map(|cut| &cut.stores).copied();
-        let named = self.nodes().map(NodeRow::copy).chain(unheard).chain(listed);
-        let stores = named.chain(went_on.filter_map(Inventory::copy));
-        stores.filter(|copy| !found.has_store(*copy)).collect()
-    }
-
     /// Every node as its store says it is, and whoever joined since. A node of the tables keeps its name, whatever its process calls itself
     /// before managers answer. Of two nodes with one name the one with the higher id came later.
-    fn take_in_nodes(&mut self, found: &mut Inventories, report: &mut RecoveryReport) {
+    fn take_in_nodes(
+        &mut self,
+        folder: &Tables,
+        found: &mut Inventories,
+        report: &mut RecoveryReport,
+    ) {
         for (id, inventory) in &found.stores {
             let Some(registration) = &inventory.registration else {
                 continue;
@@ -333,20 +217,7 @@ impl Tables {
         let ids = self.membership.nodes.keys().chain(found.stores.keys());
         let last = ids.copied().max().unwrap_or_default();
         let last = last.max(self.membership.last_id);
-        self.membership.last_id = NodeId(last.0 + found.margin());
-    }
-
-    /// The folder, of that revision, may be of a time at which a person had given a store up by mistake, and nodes are not told what is
-    /// lost. A store that answers is not; and one that a later row names may not be, so open cuts have to wait for it.
-    fn take_stores_back(&mut self, found: &Inventories, folder: Revision) {
-        let later = self
-            .naming
-            .shards
-            .values()
-            .filter(|row| row.revision > folder);
-        let named: BTreeSet<CopyId> = later.flat_map(|row| row.copies()).collect();
-        let is_back = |copy: &CopyId| found.has_store(*copy) || named.contains(copy);
-        self.naming.lost.retain(|copy| !is_back(copy));
+        self.membership.last_id = NodeId(last.0 + found.margin(folder));
     }
 
     /// Ids are given once. Copies of shards that the tables do not know are of namespaces that were made since: nobody deletes
@@ -382,8 +253,8 @@ impl Tables {
                 false => found.epoch_after(spent),
             };
         }
-        let made_since = report.unknown.len() as u64;
-        naming.last_namespace = NamespaceId(last.0 + made_since + found.apart());
+        // Each of those ids may be of another namespace, also where no copy is left.
+        naming.last_namespace = NamespaceId(last.0 + (naming.last_shard.0 - known.0));
     }
 
     /// Whoever followed the lost managers reads everything anew.
@@ -411,10 +282,11 @@ impl Tables {
 }
 
 impl Inventories<'_> {
-    /// By how much what is not remembered may be higher than what was found.
-    fn margin(&self) -> u64 {
-        match self.all {
-            true => 0,
+    /// By how much the id of a node that is not remembered may be higher than those that were found. Nodes are not told the last id, so a
+    /// `folder` from before another recovery lacks the margin of that one.
+    fn margin(&self, folder: &Tables) -> u64 {
+        match self.all || self.were_recovered_since(folder) {
+            true => self.apart(),
             false => UNKNOWN,
         }
     }

@@ -57,7 +57,6 @@ impl ShardRow {
 /// One shard, with what answered of it.
 struct FoundShard<'a> {
     found: &'a Inventories<'a>,
-    nodes: &'a BTreeSet<NodeId>,
     /// Only of nodes that the tables know.
     copies: BTreeMap<CopyId, HeldCopy>,
     /// Those of them that the lost managers may have let be deleted.
@@ -67,6 +66,10 @@ struct FoundShard<'a> {
     promised: Epoch,
     /// With which it began, if the tables do not show it as placed.
     first: Epoch,
+    /// Of a node that may have the shard: one that answered, if there is one.
+    any_store: Option<CopyId>,
+    /// The namespace's `min_in_sync`. A row that fails over gets it only with its next primary.
+    next_minimum: Option<u32>,
     /// The complete copy that has most.
     best: Option<(CopyId, LogPosition)>,
     /// A copy answered that the row lets be promoted without a person: it has what was committed up to the row's time.
@@ -81,13 +84,21 @@ impl Tables {
         let mut rows = std::mem::take(&mut self.naming.shards);
         for (id, row) in &mut rows {
             let copies = held.remove(id).unwrap_or_default();
-            let shard = FoundShard::new(found, &nodes, copies, row, first);
             let may_have = |copy: &CopyId| self.may_have(row, *copy);
-            let any_store = self.nodes().map(NodeRow::copy).find(may_have);
+            let allowed = || self.nodes().map(NodeRow::copy).filter(may_have);
+            let any_store = allowed().find(|copy| found.has_store(*copy));
+            let any_store = any_store.or_else(|| allowed().next());
+            let namespace = self.namespace(row.namespace);
+            let next_minimum = namespace.and_then(|it| it.settings.row_min_in_sync());
+            let shard = FoundShard {
+                any_store,
+                next_minimum,
+                ..FoundShard::new(found, &nodes, copies, row, first)
+            };
             let missing = found.missing.iter().copied().filter(may_have).collect();
             let epoch = row.epoch;
             shard.open_forgotten_cuts(row, &self.naming.lost);
-            let action = shard.go_on(row, any_store);
+            let action = shard.go_on(row);
             shard.list_who_has_orphans(row, &self.naming.lost);
             if let Some(begun) = row.begun.filter(|_| found.strict) {
                 row.open_cut(begun.epoch, LogPosition::ZERO, missing);
@@ -149,7 +160,7 @@ pub(super) fn shown((copy, held): &(CopyId, HeldCopy)) -> CopyFound {
 impl<'a> FoundShard<'a> {
     fn new(
         found: &'a Inventories<'a>,
-        nodes: &'a BTreeSet<NodeId>,
+        nodes: &BTreeSet<NodeId>,
         copies: Vec<(CopyId, HeldCopy)>,
         row: &ShardRow,
         first: Epoch,
@@ -173,7 +184,8 @@ impl<'a> FoundShard<'a> {
         FoundShard {
             has_candidate: has_candidate && row.forcing().is_none(),
             found,
-            nodes,
+            any_store: None,
+            next_minimum: None,
             last: copies
                 .iter()
                 .map(|(_, held)| held.last.epoch)
@@ -221,21 +233,20 @@ impl<'a> FoundShard<'a> {
         row.open_cut(row.epoch, LogPosition::ZERO, stores);
     }
 
-    /// `any_store`: of a node of the tables, whether it answered or not.
-    fn go_on(&self, row: &mut ShardRow, any_store: Option<CopyId>) -> RecoveryAction {
-        let runs = |process: ProcessId| {
-            let store = self.found.stores.get(&process.node);
-            store.is_some_and(|store| store.process == Some(process))
-        };
-        let runs = row.primary.is_some_and(runs) && self.last <= row.epoch;
+    fn go_on(&self, row: &mut ShardRow) -> RecoveryAction {
+        // Also on a machine that was replaced: it cannot stay, but its witnesses may still give it a lease.
+        let mut processes = self.found.answers.iter().filter_map(|it| it.process);
+        let running = processes.find(|process| row.primary == Some(*process));
+        let runs = running.is_some() && self.last <= row.epoch;
+        let speaks = running.is_some_and(|process| self.found.has_store(process.copy()));
         if runs {
             self.let_the_empty_join(row);
         }
         let begun = row.begun.is_some() || self.promised > row.epoch;
-        if runs && self.found.all && !begun {
+        if runs && speaks && self.found.all && !begun {
             return RecoveryAction::Stays;
         }
-        if row.epoch == Epoch::ZERO && !self.take_as_placed(row, any_store) {
+        if row.epoch == Epoch::ZERO && !self.take_as_placed(row) {
             return RecoveryAction::Placement;
         }
         let mut action = RecoveryAction::Failover;
@@ -268,9 +279,9 @@ impl<'a> FoundShard<'a> {
     }
 
     /// A shard that the tables do not show as placed, though it may be. False: it certainly is not, or there is no node.
-    fn take_as_placed(&self, row: &mut ShardRow, any_store: Option<CopyId>) -> bool {
+    fn take_as_placed(&self, row: &mut ShardRow) -> bool {
         let untouched = self.copies.is_empty() && self.found.all;
-        let Some(copy) = self.somebody(row).or(any_store).filter(|_| !untouched) else {
+        let Some(copy) = self.somebody(row).or(self.any_store).filter(|_| !untouched) else {
             return false;
         };
         lead(row, copy);
@@ -279,15 +290,12 @@ impl<'a> FoundShard<'a> {
         true
     }
 
-    /// Who has most, or else any store that answered, of the row if there is one.
+    /// Who has most, or else a store that answered and may have the shard, of the row if there is one.
     fn somebody(&self, row: &ShardRow) -> Option<CopyId> {
         let best = self.best.map(|(copy, _)| copy);
         let named = || row.copies().find(|copy| self.found.has_store(*copy));
-        let any = || {
-            let mut stores = self.found.stores.values().filter_map(|store| store.copy());
-            stores.find(|copy| self.nodes.contains(&copy.node))
-        };
-        best.or_else(named).or_else(any)
+        let any = self.any_store.filter(|copy| self.found.has_store(*copy));
+        best.or_else(named).or(any)
     }
 
     /// The row may be older than the copies: they show who followed the last primary, and who went away since.
@@ -339,11 +347,12 @@ impl<'a> FoundShard<'a> {
         certain
     }
 
-    /// Whether so few nodes are missing that one of any set that committed something has answered. Where nobody remembers the newest
+    /// Whether so few stores are missing that one of any set that committed something has answered. Where nobody remembers the newest
     /// tables, the minimum may have been lowered since, and a single copy may have committed alone. And what was committed before the row's
     /// time only its candidates have for sure.
     fn is_certain(&self, row: &ShardRow) -> bool {
-        let least = row.min_in_sync.filter(|_| self.row_counts()).unwrap_or(1);
+        let least = row.min_in_sync.min(self.next_minimum);
+        let least = least.filter(|_| self.row_counts()).unwrap_or(1);
         self.silent(row) < least as usize
     }
 
@@ -352,16 +361,12 @@ impl<'a> FoundShard<'a> {
         self.found.current && self.has_candidate
     }
 
-    /// All nodes of which a store was not asked. Any may have entered the set: those that answer may have been cut off, also if they run.
+    /// The stores that are missing, and those of the row that do not speak. Any may have entered the set: those that answer may have been
+    /// cut off, also if they run. So may two of one node: a member that was replaced stays one as long as it follows its primary.
     fn silent(&self, row: &ShardRow) -> usize {
-        let mut nodes = self.unanswered(row);
-        nodes.extend(self.found.missing.iter().map(|copy| copy.node));
-        nodes.len()
-    }
-
-    fn unanswered(&self, row: &ShardRow) -> BTreeSet<NodeId> {
-        let named = row.copies().filter(|copy| !self.found.has_store(*copy));
-        named.map(|copy| copy.node).collect()
+        let missing = &self.found.missing;
+        let is_other = |copy: &CopyId| !self.found.has_store(*copy) && !missing.contains(copy);
+        missing.len() + row.copies().filter(is_other).count()
     }
 
     fn begin_failover(&self, row: &mut ShardRow, action: RecoveryAction) {

@@ -26,6 +26,7 @@ mod recovered_restore;
 mod recovered_rows;
 mod recovered_sessions;
 mod recovered_sets;
+mod recovered_stores;
 mod recovery;
 mod restore;
 mod witness;

@@ -126,3 +126,20 @@ fn a_node_that_was_left_out_does_not_remove_the_one_that_has_its_name_now() {
     let again = harness.register("n4", 44, "b").unwrap();
     assert_eq!(again.copy(), new.copy());
 }
+
+/// n4 joined after the first recovery, when n3 was cut off. The second one has the same folder.
+#[test]
+fn a_second_recovery_from_the_same_folder_gives_other_ids() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+    let mut followed = harness.tables.clone();
+    let folder = followed.clone();
+    let [first, second] = [(4, NOW), (5, NOW + 60_000)].map(|(n, now)| {
+        let found = [runs(nodes[2], shard, (1, 9), &followed)];
+        followed = recover(folder.clone(), &found, MANAGERS, now)
+            .unwrap()
+            .tables;
+        harness.tables = followed.clone();
+        harness.register(&format!("n{n}"), n, "a").unwrap().node
+    });
+    assert!(second > first, "{second} after {first}");
+}

@@ -1,0 +1,176 @@
+//! Stores that do not speak for their nodes in a recovery of the managers, or that were given up, and what a recovery gives to whom.
+
+use super::recovery::{MANAGERS, NOW, create, holds, known, place, placed, recovered, runs};
+use super::{TablesHarness, registration};
+use understudy_proto::ids::*;
+use understudy_protocol::tables::recovery::*;
+use understudy_protocol::tables::*;
+
+fn set_minimum(harness: &mut TablesHarness, min: u32) {
+    let change = NamespaceChange {
+        min_in_sync: Some(min),
+        ..NamespaceChange::default()
+    };
+    let name = "main".to_string();
+    let command = Command::ChangeNamespace { name, change };
+    harness.run(command).unwrap();
+}
+
+/// Gives the new machine of that node.
+fn replace(harness: &mut TablesHarness, old: ProcessId) -> ProcessId {
+    harness.is_down(old.node);
+    let name = format!("n{}", old.node);
+    harness.register(&name, old.store.0 + 10, "a").unwrap()
+}
+
+fn runs_empty(node: ProcessId, tables: &Tables) -> Inventory {
+    Inventory {
+        copies: Vec::new(),
+        ..runs(node, ShardId::ZERO, (0, 0), tables)
+    }
+}
+
+/// n1 reaches no managers, and another machine gets its name. Its witnesses still answer it.
+#[test]
+fn the_lease_of_a_primary_is_waited_for_whose_machine_was_replaced() {
+    for mode in [ReplicationMode::Lazy, ReplicationMode::InSync] {
+        let (mut harness, shard, nodes) = placed(mode);
+        let old = [0, 1, 2].map(|n| runs(nodes[n], shard, (1, 9), &harness.tables));
+        let successor = replace(&mut harness, nodes[0]);
+        let found = [&old[..], &[runs_empty(successor, &harness.tables)]].concat();
+        let Recovered { tables, report } = recovered(&harness, &found);
+        assert_eq!(report.shards[0].action, RecoveryAction::Failover);
+        let row = tables.shard(shard).unwrap();
+        assert_eq!(row.primary, Some(nodes[0]));
+        assert!(!tables.has_ended(nodes[0]));
+        assert_eq!(row.witnesses, [nodes[1].copy(), nodes[2].copy()].into());
+    }
+}
+
+/// n2 reaches no managers, and still follows n1. Another machine gets its name. n3 is cut off, and the other three commit.
+#[test]
+fn two_missing_stores_of_one_node_count_twice() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
+    set_minimum(&mut harness, 3);
+    let (epoch, copy) = (Epoch(1), replace(&mut harness, nodes[1]).copy());
+    let folder = harness.tables.clone();
+    let (leaving, cut_off) = (false, nodes[2].copy());
+    for op in [
+        RowOp::DropInSync {
+            epoch,
+            copy: cut_off,
+        },
+        RowOp::AddJoining { copy, leaving },
+        RowOp::Complete { epoch, copy },
+        RowOp::AddInSync { epoch, copy },
+    ] {
+        harness.change(shard, op).unwrap();
+    }
+    assert!(harness.tables.shard(shard).unwrap().commits());
+
+    let found = [runs(nodes[2], shard, (1, 9), &folder)];
+    let Recovered { report, .. } = recover(folder, &found, MANAGERS, NOW).unwrap();
+    assert_eq!(report.shards[0].action, RecoveryAction::Person);
+}
+
+/// A person lowers the minimum during a failover. n2 and n3 are cut off then, and n1 takes over again and commits alone.
+#[test]
+fn a_minimum_that_waits_for_the_next_primary_counts() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
+    let (epoch, preferred) = (Epoch(2), None);
+    let begin = RowOp::BeginFailover { epoch, preferred };
+    harness.change(shard, begin).unwrap();
+    set_minimum(&mut harness, 1);
+    let found = [1, 2].map(|n| runs(nodes[n], shard, (1, 9), &harness.tables));
+    let promote = RowOp::Promote {
+        epoch,
+        promoted: nodes[0],
+        last: LogPosition::new(1, 9),
+        sealed: [nodes[0].copy()].into(),
+    };
+    let folder = harness.tables.clone();
+    harness.change(shard, promote).unwrap();
+    assert!(harness.tables.shard(shard).unwrap().commits());
+
+    let Recovered { report, .. } = recover(folder, &found, MANAGERS, NOW).unwrap();
+    assert_eq!(report.shards[0].action, RecoveryAction::Person);
+}
+
+/// n4 was replaced, and has an old copy. A failover followed that no tables remember, so its log need not be a part of the longer ones.
+#[test]
+fn a_replaced_machine_is_waited_for_whose_log_ends_in_an_earlier_epoch() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+    let fourth = harness.register("n4", 4, "a").unwrap();
+    let successor = replace(&mut harness, fourth);
+    let restarted = |node, last| Inventory {
+        tables: Some(known(&harness.tables)),
+        ..holds(node, shard, last)
+    };
+    let mut found = [0, 1, 2].map(|n| restarted(nodes[n], (2, 7))).to_vec();
+    found.push(runs_empty(successor, &harness.tables));
+    let is_listed = |last| {
+        let found = [&found[..], &[holds(fourth, shard, last)]].concat();
+        let tables = recovered(&harness, &found).tables;
+        tables.shard(shard).unwrap().cut_lists(fourth.copy())
+    };
+    assert!(is_listed((1, 9)));
+    assert!(!is_listed((0, 0)));
+}
+
+/// The folder is of the time between a mistake and its correction. n4 gets a copy only after the others were cut off.
+#[test]
+fn a_store_that_was_taken_back_is_waited_for_though_no_shard_names_it() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+    let copy = harness.register("n4", 4, "a").unwrap().copy();
+    harness.is_down(copy.node);
+    harness.run(Command::DeclareStoreLost { copy }).unwrap();
+    let folder = harness.tables.clone();
+    let is_listed = |followed: &Tables| {
+        let found = [0, 1, 2].map(|n| runs(nodes[n], shard, (1, 9), followed));
+        let recovered = recover(folder.clone(), &found, MANAGERS, NOW).unwrap();
+        recovered.tables.shard(shard).unwrap().cut_lists(copy)
+    };
+    assert!(!is_listed(&folder));
+    harness.run(Command::TakeStoreBack { copy }).unwrap();
+    assert!(is_listed(&harness.tables));
+}
+
+/// Only n4 is at the site of the namespace, and it is missing.
+#[test]
+fn a_shard_that_may_have_been_placed_does_not_begin_at_a_site_that_its_namespace_excludes() {
+    let (mut harness, main, nodes) = placed(ReplicationMode::Lazy);
+    let registration = Registration {
+        site: "eu".to_string(),
+        ..registration("n4", 4, "a")
+    };
+    let allowed = harness.register_as(registration).unwrap();
+    let shard = create(&mut harness, "later", ReplicationMode::Lazy);
+    let change = NamespaceChange {
+        sites: Some(vec!["eu".to_string()]),
+        ..NamespaceChange::default()
+    };
+    let name = "later".to_string();
+    let altered = harness.run(Command::ChangeNamespace { name, change });
+    altered.unwrap();
+    let found = [0, 1, 2].map(|n| runs(nodes[n], main, (1, 9), &harness.tables));
+    let tables = recovered(&harness, &found).tables;
+    let row = tables.shard(shard).unwrap();
+    assert!(row.copies().eq([allowed.copy()]), "{row:?}");
+}
+
+/// Two namespaces were made after all that anybody remembers, and only the second has copies.
+#[test]
+fn the_id_of_an_unknown_namespace_is_not_given_again() {
+    let (mut harness, _, nodes) = placed(ReplicationMode::Lazy);
+    let folder = harness.tables.clone();
+    create(&mut harness, "empty", ReplicationMode::Lazy);
+    let shard = create(&mut harness, "later", ReplicationMode::Lazy);
+    place(&mut harness, shard, &nodes);
+    let given = harness.tables.shard(shard).unwrap().namespace;
+    let found = [0, 1, 2].map(|n| Inventory {
+        tables: Some(known(&folder)),
+        ..holds(nodes[n], shard, (1, 9))
+    });
+    harness.tables = recover(folder, &found, MANAGERS, NOW).unwrap().tables;
+    assert!(harness.create("new", 1).unwrap().id > given);
+}
