@@ -65,15 +65,16 @@ impl ShardRow {
     }
 
     /// The stores that the cut of the begun failover lists. After a forced one a sealed copy may have more than the promoted
-    /// one, too. So it may where an older cut lists the promoted one: that may have gone further on another branch.
+    /// one, too. So it may where the promoted one, whose log ends with `last`, may have gone further on another branch.
     pub(super) fn cut_stores(
         &self,
         promoted: CopyId,
+        last: LogPosition,
         sealed: &BTreeSet<CopyId>,
         around: Surroundings,
     ) -> BTreeSet<CopyId> {
         let forced = self.forcing().is_some();
-        let may_part = around.strict && self.cut_lists(promoted);
+        let may_part = around.strict && self.parts_at(promoted, last).is_some();
         let may_have_more =
             |copy: &CopyId| !sealed.contains(copy) || (may_part && *copy != promoted);
         let listed = |copy: &CopyId| match forced {
@@ -83,6 +84,17 @@ impl ShardRow {
         };
         let stores = self.copies().filter(|c| listed(c));
         stores.filter(|c| !around.lost.contains(c)).collect()
+    }
+
+    /// Where the log of that copy, which ends with `last`, may part from the others: at a cut that lists it. Or anywhere, if it has a later
+    /// epoch than a recovered row knows. The cut of the recovery need not tell: a person may have given the store up, and taken it back.
+    pub(super) fn parts_at(&self, copy: CopyId, last: LogPosition) -> Option<LogPosition> {
+        let listing = self
+            .open_cuts
+            .iter()
+            .filter(|cut| cut.stores.contains(&copy));
+        let anywhere = (last.epoch > self.epoch).then_some(LogPosition::ZERO);
+        listing.map(|cut| cut.cut).chain(anywhere).min()
     }
 
     /// A person's choice is carried out. Members stay candidates because they have everything that was committed; but those that a recovery

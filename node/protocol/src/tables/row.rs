@@ -270,7 +270,7 @@ impl ShardRow {
             return Err(not_allowed("the chosen copy has less than was shown"));
         }
         assert!(epoch > self.epoch, "epoch {epoch} after {}", self.epoch);
-        self.open_cut(epoch, last, self.cut_stores(copy, sealed, around));
+        self.open_cut(epoch, last, self.cut_stores(copy, last, sealed, around));
         self.note_forced(epoch);
         self.forget_guessed_set();
         let old = self.primary.map(ProcessId::copy).filter(|c| *c != copy);
@@ -309,7 +309,7 @@ impl ShardRow {
         }
     }
 
-    /// After a promotion. A copy that an older cut lists parts from the others there, and not only where its own log ended. Those
+    /// After a promotion. The promoted copy may part from the others earlier than where its own log ended. Those
     /// that are listed part from it there, or before.
     pub(super) fn cut_where_logs_part(
         &mut self,
@@ -317,9 +317,9 @@ impl ShardRow {
         promoted: CopyId,
         last: LogPosition,
     ) {
-        let of_promoted = before.open_cuts.iter();
-        let of_promoted = of_promoted.filter(|cut| cut.stores.contains(&promoted));
-        let parted = of_promoted.map(|cut| cut.cut).fold(last, LogPosition::min);
+        let parted = before
+            .parts_at(promoted, last)
+            .map_or(last, |at| at.min(last));
         for cut in &mut self.open_cuts {
             cut.cut = cut.cut.min(parted);
         }

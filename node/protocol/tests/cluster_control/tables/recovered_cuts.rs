@@ -79,6 +79,24 @@ fn a_sealed_copy_is_listed_when_a_missing_store_is_promoted() {
     assert_eq!(first.oldest_open_cut, Some(LogPosition::ZERO));
 }
 
+/// The same, but a person has given n2 up meanwhile, and taken it back. So no cut lists it any more.
+#[test]
+fn a_sealed_copy_is_listed_when_a_store_is_promoted_that_was_taken_back() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+    let found = [0, 2].map(|n| runs(nodes[n], shard, (1, 9), &harness.tables));
+    harness.tables = recovered(&harness, &found).tables;
+    let copy = nodes[1].copy();
+    harness.run(Command::DeclareStoreLost { copy }).unwrap();
+    harness.run(Command::TakeStoreBack { copy }).unwrap();
+    let back = harness.register("n2", 2, "b").unwrap();
+    let last = LogPosition::new(2, 12);
+    promote(&mut harness, shard, &[back, nodes[0]], last);
+    let row = harness.tables.shard(shard).unwrap();
+    let first = row.assignment(nodes[0].copy());
+    assert!(first.open_cut_lists_me, "{row:?}");
+    assert_eq!(first.oldest_open_cut, Some(LogPosition::ZERO));
+}
+
 /// Ends the failover of recovered tables with those that answered, and tries to remove the node that is missing.
 fn is_waited_for(
     mut harness: TablesHarness,
