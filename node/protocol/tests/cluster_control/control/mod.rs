@@ -9,3 +9,5 @@ mod recovery;
 mod rules;
 mod walk;
 mod world;
+
+pub(crate) use world::Rng;

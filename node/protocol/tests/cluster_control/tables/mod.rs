@@ -28,6 +28,7 @@ mod recovered_sessions;
 mod recovered_sets;
 mod recovered_stores;
 mod recovery;
+mod recovery_model;
 mod restore;
 mod witness;
 

@@ -1,0 +1,92 @@
+//! Random histories that end in a recovery of the managers, judged by what really happened.
+//!
+//! The tables, their commands and `recover` are the product's. Stores (`store`), their copies (`copies`) and the leader (`leader`) are
+//! abstract, so that each node can remember other tables. `events` draws what `machines` and `people` do, `loss` who answers. `demands` says what has to
+//! hold, and `limits` where the manual promises less.
+//!
+//! Not drawn: sessions, restores, damaged copies, older feature levels, managers that were set back, clocks that go back, and two
+//! recoveries that know nothing of each other.
+//!
+//! More seeds with `HISTORIES=20000`, from another one with `HISTORIES_FROM`, one with `HISTORY=seed`. `--nocapture` shows how often each
+//! situation was reached.
+
+mod copies;
+mod demands;
+mod events;
+mod leader;
+mod limits;
+mod loss;
+mod machines;
+mod people;
+mod store;
+mod world;
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use world::World;
+
+const HISTORIES: u64 = 400;
+
+/// Without these the histories would prove little.
+const SITUATIONS: &[&str] = &[
+    "a second recovery",
+    "all stores answer",
+    "one of three nodes is missing",
+    "two stores of a node answer",
+    "a folder of a node is read",
+    "nobody remembers the last tables",
+    "a copy is later than every row",
+    "a copy with orphans answers",
+    "a shard stays",
+    "a shard is unknown",
+    "an in_sync shard goes on without a store",
+    "a shard awaits a person",
+    "a person's choice is promoted",
+    "only a cut tells of a write after a recovery",
+    "an orphan is given back",
+];
+
+fn history(seed: u64, is_told: bool) -> World {
+    let mut world = World::new(seed, is_told);
+    let lived = catch_unwind(AssertUnwindSafe(|| world.live()));
+    if lived.is_err() {
+        world.fail("a panic", String::new());
+    }
+    world
+}
+
+#[test]
+fn no_history_loses_a_write_in_a_recovery() {
+    let number = |name: &str| std::env::var(name).ok().and_then(|s| s.parse::<u64>().ok());
+    let first = number("HISTORIES_FROM").unwrap_or(0);
+    let all = first..first + number("HISTORIES").unwrap_or(HISTORIES);
+    let seeds = number("HISTORY").map_or(all, |seed| seed..seed + 1);
+    let mut reached: BTreeMap<&str, u64> = BTreeMap::new();
+    let mut failed: BTreeMap<&str, Vec<(usize, u64)>> = BTreeMap::new();
+    for seed in seeds.clone() {
+        let world = history(seed, false);
+        for situation in &world.reached {
+            *reached.entry(situation).or_default() += 1;
+        }
+        if let Some(demand) = world.broken {
+            failed.entry(demand).or_default().push((world.lines, seed));
+        }
+    }
+    for (situation, histories) in &reached {
+        println!("{histories:>7} {situation}");
+    }
+    for (demand, seeds) in &mut failed {
+        seeds.sort();
+        let shortest: Vec<u64> = seeds.iter().take(8).map(|(_, seed)| *seed).collect();
+        println!("{} fail by {demand}, such as {shortest:?}", seeds.len());
+    }
+    if let Some((_, seed)) = failed.values().flatten().min() {
+        history(*seed, true);
+        panic!("the shortest history that fails is above: HISTORY={seed}");
+    }
+    if seeds.end - seeds.start >= HISTORIES {
+        for situation in SITUATIONS {
+            assert!(reached.contains_key(situation), "never: {situation}");
+        }
+    }
+}
