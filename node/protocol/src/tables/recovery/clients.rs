@@ -6,6 +6,7 @@
 //!
 //! A store that is missing tells of that when it registers, which is before any of its copies can be promoted. So the tables keep which
 //! revisions nobody remembered, and the sessions end then. A node has that change before it has the row of the promotion.
+//! A process that a later recovery takes in as it runs never registers, so that recovery looks at what its store forgot.
 //!
 //! Only what a node followed counts as remembered. The folder's later revisions may be those of managers that were set back, and a session
 //! may have ended when one of them was given first (`branch`).
@@ -49,6 +50,10 @@ impl Tables {
     /// These tables are the newest that anybody remembers, and still have their revision. Gives the revision up to which they have every
     /// end of a session.
     pub(super) fn end_forgotten_sessions(&mut self, found: &[Inventory], now_ms: u64) -> Revision {
+        for store in found.iter().filter(|it| it.process.is_some()) {
+            self.sessions
+                .end_if_unremembered(store.forgot_by, self.revision);
+        }
         let followed = found.iter().filter_map(|it| it.tables.as_ref());
         let agreed = followed.map(KnownTables::version).max().unwrap_or_default();
         let agreed = agreed.revision.min(self.revision);

@@ -99,6 +99,36 @@ fn all_sessions_end_when_a_missing_store_comes_back_that_forgot_by_tables_that_n
     assert!(is_accepted(&mut harness, new), "sessions end once for that");
 }
 
+/// n4 joined only with the lost managers, and has the only copy that is left. It still runs and asks them. A person finds it, and recovers
+/// again with its address. Its process keeps its number, so it never registers.
+#[test]
+fn all_sessions_end_when_a_second_recovery_takes_in_a_process_that_forgot_by_unremembered_tables() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
+    harness.clock(NOW - 10_000).unwrap();
+    let client = ClientId::from_parts(NOW - 9_000, 1);
+    assert!(is_accepted(&mut harness, client));
+    let folder = harness.tables.clone();
+    let joined = harness.register("n4", 4, "a").unwrap();
+    harness.run(Command::CloseSession { client }).unwrap();
+    let found_later = Inventory {
+        forgot_by: harness.tables.revision(),
+        ..runs(joined, shard, (1, 20), &harness.tables)
+    };
+    let found = [runs(nodes[2], shard, (1, 9), &folder)];
+    harness.tables = recover(folder, &found, MANAGERS, NOW - 5_000)
+        .unwrap()
+        .tables;
+    assert!(is_accepted(&mut harness, client));
+
+    let found = [runs(nodes[2], shard, (1, 9), &harness.tables), found_later];
+    let Recovered { tables, report } = recovered(&harness, &found);
+    assert_eq!(tables.process_of(joined.copy()), Some(joined));
+    assert_eq!(report.shards[0].best.unwrap().0, joined.node);
+    harness.tables = tables;
+    assert!(!is_accepted(&mut harness, client), "it would run twice");
+    assert!(is_accepted(&mut harness, ClientId::from_parts(NOW + 1, 1)));
+}
+
 /// n3 was down for long, n1 and n2 are lost with the managers. The machine of n4 starts, whose last tables show its own removal.
 #[test]
 fn the_newest_tables_count_though_only_a_removed_node_has_them() {
