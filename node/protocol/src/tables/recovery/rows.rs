@@ -234,9 +234,7 @@ impl<'a> FoundShard<'a> {
     }
 
     fn go_on(&self, row: &mut ShardRow) -> RecoveryAction {
-        // Also on a machine that was replaced: it cannot stay, but its witnesses may still give it a lease.
-        let mut processes = self.found.answers.iter().filter_map(|it| it.process);
-        let running = processes.find(|process| row.primary == Some(*process));
+        let running = row.primary.filter(|primary| self.may_act(*primary, row));
         let runs = running.is_some() && self.last <= row.epoch;
         let speaks = running.is_some_and(|process| self.found.has_store(process.copy()));
         if runs {
@@ -267,6 +265,15 @@ impl<'a> FoundShard<'a> {
             true => action,
             false => RecoveryAction::Person,
         }
+    }
+
+    /// Also on a machine that was replaced: it cannot stay, but its witnesses may still give it a lease. For that it needs all of them.
+    fn may_act(&self, primary: ProcessId, row: &ShardRow) -> bool {
+        let found = self.found;
+        let is_witnessed =
+            !row.witnesses.is_empty() && row.witnesses.iter().all(|copy| found.may_run(*copy));
+        found.answers.iter().any(|it| it.process == Some(primary))
+            || (is_witnessed && found.may_run_unasked(primary.copy()))
     }
 
     fn let_the_empty_join(&self, row: &mut ShardRow) {

@@ -8,19 +8,23 @@
 //! place with the lost managers and gone on with any shard. Only its own answer can show that it has not: it has no orphans, has promised
 //! no later epoch than the rows have, and each of its logs is the beginning of one that speaks. Two logs that end in one epoch are of one
 //! primary, so the shorter is the beginning of the longer. Of logs that end in two epochs nobody can tell.
+//!
+//! **A replaced machine may run without answering.** The tables no longer have its address, and a person is asked only about nodes.
 
 use super::{HeldCopy, Inventory, KnownTables};
 use crate::tables::membership::{NodeRow, NodeState};
 use crate::tables::row::ShardRow;
 use crate::tables::state::Tables;
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::ids::{CopyId, Epoch, LogPosition, NodeId, Revision, ShardId};
+use understudy_proto::ids::{CopyId, Epoch, LogPosition, NodeId, Revision, ShardId, StoreId};
 
 /// Everything that answered.
 pub(super) struct Inventories<'a> {
     pub(super) answers: &'a [Inventory],
     /// Those of them that speak for their nodes.
     pub(super) stores: BTreeMap<NodeId, &'a Inventory>,
+    /// Each node's store in the newest tables.
+    named: BTreeMap<NodeId, StoreId>,
     /// The newest tables, and who told them. They count also if that store does not: the managers agreed on them.
     pub(super) newest: Option<(NodeId, &'a KnownTables)>,
     /// The stores that may have what none of `stores` has.
@@ -73,6 +77,7 @@ impl<'a> Inventories<'a> {
             current: followed.is_some() && followed >= changed.max(Some(folder.naming.revision)),
             answers,
             stores,
+            named: nodes.values().map(|it| (it.id, it.store)).collect(),
             newest,
             missing: BTreeSet::new(),
             all: false,
@@ -91,6 +96,22 @@ impl<'a> Inventories<'a> {
     pub(super) fn has_store(&self, copy: CopyId) -> bool {
         let found = self.stores.get(&copy.node);
         found.is_some_and(|found| found.store == copy.store)
+    }
+
+    /// Whether that store did not answer, and nobody says that it is stopped: its node has another one.
+    pub(super) fn may_run_unasked(&self, copy: CopyId) -> bool {
+        let named = self.named.get(&copy.node);
+        named.is_some_and(|store| *store != copy.store) && self.answer_of(copy).is_none()
+    }
+
+    /// Whether a process of that store runs, or may.
+    pub(super) fn may_run(&self, copy: CopyId) -> bool {
+        let answer = self.answer_of(copy);
+        answer.is_some_and(|it| it.process.is_some()) || self.may_run_unasked(copy)
+    }
+
+    fn answer_of(&self, copy: CopyId) -> Option<&Inventory> {
+        self.answers.iter().find(|it| it.copy() == Some(copy))
     }
 
     /// What those that speak have of each shard.

@@ -47,6 +47,31 @@ fn the_lease_of_a_primary_is_waited_for_whose_machine_was_replaced() {
     }
 }
 
+/// The same, but the tables have only the new machine's address. So nobody asks the old one, and no person is asked whether it runs.
+#[test]
+fn the_lease_of_a_replaced_primary_is_waited_for_though_nobody_asks_it() {
+    for mode in [ReplicationMode::Lazy, ReplicationMode::InSync] {
+        let (mut harness, shard, nodes) = placed(mode);
+        let successor = replace(&mut harness, nodes[0]);
+        let followed = &harness.tables;
+        let with = |third| {
+            let second = runs(nodes[1], shard, (1, 9), followed);
+            recovered(&harness, &[runs_empty(successor, followed), second, third])
+        };
+        let Recovered { tables, report } = with(runs(nodes[2], shard, (1, 9), followed));
+        let mut answers = report.nodes.iter().map(|node| node.answered);
+        assert!(answers.all(|it| it == NodeResponse::Runs));
+        assert_eq!(report.shards[0].action, RecoveryAction::Failover);
+        let row = tables.shard(shard).unwrap();
+        assert!(!tables.has_ended(row.primary.unwrap()), "two would answer");
+        assert_eq!(row.witnesses, [nodes[1].copy(), nodes[2].copy()].into());
+
+        // It needs the answers of all witnesses.
+        let tables = with(holds(nodes[2], shard, (1, 9))).tables;
+        assert!(tables.shard(shard).unwrap().witnesses.is_empty());
+    }
+}
+
 /// n2 reaches no managers, and still follows n1. Another machine gets its name. n3 is cut off, and the other three commit.
 #[test]
 fn two_missing_stores_of_one_node_count_twice() {
