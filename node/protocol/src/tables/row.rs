@@ -72,7 +72,7 @@ pub struct ShardRow {
     #[serde(default)]
     pub min_in_sync: Option<u32>,
     /// The newest epoch that a forced promotion began. What an in_sync copy undoes of earlier epochs may have been acknowledged.
-    /// Never taken back.
+    /// Never taken back. Zero: a recovery left the shard to be placed, though missing stores may have it.
     #[serde(default)]
     pub forced: Option<Epoch>,
 }
@@ -221,6 +221,7 @@ impl ShardRow {
             return Err(not_allowed("the shard is placed already"));
         }
         self.epoch = epoch;
+        self.forced = self.forced.map(|_| epoch);
         self.primary = Some(primary);
         self.secondaries = secondaries.to_vec();
         self.begin_witnesses(&secondaries.iter().copied().collect());

@@ -7,7 +7,8 @@
 //! That count speaks only of what was committed since the row's time. Before it the minimum may have been lower, and members may have been
 //! lost and left the row. All of that is with the row's candidates, so one of them has to answer, too. Without one the shard may have been
 //! placed or moved since, and any node that is missing may have it. So a shard is left to be placed only if no node can have it: a
-//! placement takes all copies for empty. Where nobody answers, the row names one of the missing stores.
+//! placement takes all copies for empty. Where nobody answers, the row names one of the missing stores. If no store is at a site that the
+//! namespace allows, the sites may have been changed since. Such a shard waits for its placement, which then counts as forced.
 //!
 //! Nobody can tell whether those that are missing were cut off together with the lost managers, and went on for a while: with other copies,
 //! or with a lower minimum. So an open cut lists every missing store, whether the row names it or not, and what they bring back is judged like
@@ -85,9 +86,7 @@ impl Tables {
         for (id, row) in &mut rows {
             let copies = held.remove(id).unwrap_or_default();
             let may_have = |copy: &CopyId| self.may_have(row, *copy);
-            let allowed = || self.nodes().map(NodeRow::copy).filter(may_have);
-            let any_store = allowed().find(|copy| found.has_store(*copy));
-            let any_store = any_store.or_else(|| allowed().next());
+            let any_store = self.any_store(row, found);
             let namespace = self.namespace(row.namespace);
             let next_minimum = namespace.and_then(|it| it.settings.row_min_in_sync());
             let shard = FoundShard {
@@ -108,6 +107,16 @@ impl Tables {
                 .push(self.shown(*id, epoch, row, action, &shard));
         }
         self.naming.shards = rows;
+    }
+
+    /// Beside older members a placement would give the first epoch again. There a store at an excluded site is better than none.
+    fn any_store(&self, row: &ShardRow, found: &Inventories) -> Option<CopyId> {
+        let stores = || self.nodes().map(NodeRow::copy);
+        let allowed = || stores().filter(|copy| self.may_have(row, *copy));
+        let speaks = |copy: &CopyId| found.has_store(*copy);
+        let excluded = || stores().find(speaks).filter(|_| !found.strict);
+        let allowed = allowed().find(speaks).or_else(|| allowed().next());
+        allowed.or_else(excluded)
     }
 
     /// Whether that store may have the shard, and no person gave it up.
@@ -245,6 +254,9 @@ impl<'a> FoundShard<'a> {
             return RecoveryAction::Stays;
         }
         if row.epoch == Epoch::ZERO && !self.take_as_placed(row) {
+            if self.found.strict && !self.found.all {
+                row.forced = Some(Epoch::ZERO);
+            }
             return RecoveryAction::Placement;
         }
         let mut action = RecoveryAction::Failover;

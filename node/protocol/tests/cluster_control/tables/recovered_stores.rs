@@ -183,6 +183,56 @@ fn a_shard_that_may_have_been_placed_does_not_begin_at_a_site_that_its_namespace
     assert!(row.copies().eq([allowed.copy()]), "{row:?}");
 }
 
+/// A namespace is made for a site that has no node. While n3 is cut off, a person corrects that, and n1 and n2 commit writes in epoch 1.
+/// Gives the tables after a recovery without them, and after the person has corrected it again.
+fn recovered_with_a_wrong_site(mut harness: TablesHarness) -> (TablesHarness, ShardId, ProcessId) {
+    let cluster = ClusterId(7);
+    harness.run(Command::Found { cluster }).unwrap();
+    let (_, nodes) = harness.place(NamespaceSettings::default(), 3);
+    let settings = |sites| NamespaceSettings {
+        mode: ReplicationMode::InSync,
+        sites,
+        ..NamespaceSettings::default()
+    };
+    let make = Command::CreateNamespace {
+        name: "later".to_string(),
+        shards: 1,
+        settings: settings(vec!["ue".to_string()]),
+    };
+    harness.run(make).unwrap();
+    let later = harness.tables.namespace_by_name("later");
+    let shard = later.unwrap().first_shard;
+    let correct = Command::AlterNamespace {
+        name: "later".to_string(),
+        revision: None,
+        settings: settings(Vec::new()),
+    };
+    let folder = harness.tables.clone();
+    harness.run(correct.clone()).unwrap();
+    place(&mut harness, shard, &nodes[..2]);
+    assert_eq!(harness.tables.shard(shard).unwrap().epoch, Epoch(1));
+
+    let found = [runs_empty(nodes[2], &folder)];
+    harness.tables = recover(folder, &found, MANAGERS, NOW).unwrap().tables;
+    harness.run(correct).unwrap();
+    (harness, shard, nodes[2])
+}
+
+#[test]
+fn missing_stores_give_back_what_they_committed_in_a_shard_that_is_placed_anew() {
+    let (mut harness, shard, left) = recovered_with_a_wrong_site(TablesHarness::default());
+    place(&mut harness, shard, &[left]);
+    let forced = harness.tables.shard(shard).unwrap().forced;
+    assert!(forced > Some(Epoch(1)), "they would drop what they undo");
+}
+
+#[test]
+fn beside_older_members_no_shard_is_placed_anew_in_an_epoch_that_missing_stores_may_have() {
+    let (harness, shard, _) = recovered_with_a_wrong_site(TablesHarness::with_older_members());
+    let begun = harness.tables.shard(shard).unwrap().begun;
+    assert!(begun.is_some_and(|begun| begun.epoch > Epoch(1)));
+}
+
 /// Two namespaces were made after all that anybody remembers, and only the second has copies.
 #[test]
 fn the_id_of_an_unknown_namespace_is_not_given_again() {
