@@ -375,9 +375,11 @@ fn release_witness(row: &ShardRow, op: RowOp) -> RowOp {
     }
 }
 
-/// Whether a copy followed the present primary and has nothing that nobody else has.
+/// Whether a copy followed the present primary and has nothing that nobody else has. A recovery may leave a shard to be placed that has
+/// copies. These have followed nobody.
 fn has_given_all(report: &CopyReport, row: &ShardRow, copy: CopyId) -> bool {
-    report.orphans == 0 && report.followed == row.epoch && !row.cut_lists(copy)
+    let has_followed = row.primary.is_some() && report.followed == row.epoch;
+    report.orphans == 0 && has_followed && !row.cut_lists(copy)
 }
 
 /// The process that a first placement makes primary, and the other copies.
