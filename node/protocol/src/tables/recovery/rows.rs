@@ -246,7 +246,9 @@ impl<'a> FoundShard<'a> {
         let running = row.primary.filter(|primary| self.may_act(*primary, row));
         let runs = running.is_some() && self.last <= row.epoch;
         let speaks = running.is_some_and(|process| self.found.has_store(process.copy()));
-        if runs {
+        // Nobody could fill them, and no person could choose one that joins and has nothing.
+        let is_all_empty = !speaks && self.best.is_none();
+        if runs && !is_all_empty {
             self.let_the_empty_join(row);
         }
         let begun = row.begun.is_some() || self.promised > row.epoch;
@@ -272,8 +274,11 @@ impl<'a> FoundShard<'a> {
             action = RecoveryAction::Person;
         }
         self.begin_failover(row, action);
-        // The row needs no choice then: a candidate that comes back ends the failover.
-        match row.promotable().any(|copy| self.found.has_store(copy)) {
+        let is_here = |copy| self.found.has_store(copy);
+        let mut witnesses = row.witnesses.iter().copied();
+        let lease_ends = speaks || row.witnesses.is_empty() || witnesses.any(is_here);
+        // The row needs no choice then: a candidate or a witness that comes back ends the failover.
+        match lease_ends && row.promotable().any(is_here) {
             true => action,
             false => RecoveryAction::Person,
         }
@@ -306,6 +311,7 @@ impl<'a> FoundShard<'a> {
         lead(row, copy);
         // Later epochs of its copies are failovers that the row has forgotten, like those of any old row.
         row.epoch = self.first;
+        row.forced = row.forced.map(|_| self.first);
         true
     }
 

@@ -72,6 +72,64 @@ fn the_lease_of_a_replaced_primary_is_waited_for_though_nobody_asks_it() {
     }
 }
 
+/// n1 dies just as the shard is placed. The others are sealed, and its machine is replaced before one of them is promoted.
+#[test]
+fn a_shard_goes_on_whose_primary_was_replaced_before_anybody_had_a_record() {
+    for mode in [ReplicationMode::Lazy, ReplicationMode::InSync] {
+        let (mut harness, shard, nodes) = placed(mode);
+        let (epoch, preferred) = (Epoch(2), None);
+        let begin = RowOp::BeginFailover { epoch, preferred };
+        harness.change(shard, begin).unwrap();
+        let successor = replace(&mut harness, nodes[0]);
+        let sealed = |node| {
+            let mut found = runs(node, shard, (0, 0), &harness.tables);
+            (found.copies[0].promise, found.copies[0].present) = (epoch, false);
+            found
+        };
+        let empty = runs_empty(successor, &harness.tables);
+        let found = [empty, sealed(nodes[1]), sealed(nodes[2])];
+        harness.tables = recovered(&harness, &found).tables;
+
+        let (copy, last) = (nodes[1].copy(), LogPosition::ZERO);
+        let row = harness.tables.shard(shard).unwrap().clone();
+        assert_eq!(row.awaits_a_person(), mode == ReplicationMode::InSync);
+        if row.awaits_a_person() {
+            let forced = Forced {
+                copy,
+                least: last,
+                stopped: None,
+            };
+            let choose = Command::ForcePromotion {
+                shard,
+                revision: row.revision,
+                forced,
+            };
+            harness.run(choose).unwrap();
+        }
+        let promote = RowOp::Promote {
+            epoch: row.begun.unwrap().epoch,
+            promoted: nodes[1],
+            last,
+            sealed: [copy].into(),
+        };
+        harness.change(shard, promote).unwrap();
+    }
+}
+
+/// n3 is down for a while. Then n1 and n2 die together, and both machines are replaced.
+#[test]
+fn a_person_is_told_of_a_failover_that_waits_for_a_replaced_primary_and_its_last_witness() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+    let copy = nodes[2].copy();
+    harness.change(shard, RowOp::DropWitness { copy }).unwrap();
+    let successors = [0, 1].map(|n| replace(&mut harness, nodes[n]));
+    let mut found = vec![runs(nodes[2], shard, (1, 9), &harness.tables)];
+    found.extend(successors.map(|node| runs_empty(node, &harness.tables)));
+    let Recovered { tables, report } = recovered(&harness, &found);
+    assert!(tables.shard(shard).unwrap().is_bound(nodes[1].copy()));
+    assert_eq!(report.shards[0].action, RecoveryAction::Person);
+}
+
 /// n2 reaches no managers, and still follows n1. Another machine gets its name. n3 is cut off, and the other three commit.
 #[test]
 fn two_missing_stores_of_one_node_count_twice() {
@@ -224,6 +282,30 @@ fn missing_stores_give_back_what_they_committed_in_a_shard_that_is_placed_anew()
     place(&mut harness, shard, &[left]);
     let forced = harness.tables.shard(shard).unwrap().forced;
     assert!(forced > Some(Epoch(1)), "they would drop what they undo");
+}
+
+/// The managers are lost again, and n3 restarts before it has kept the tables with the placement. Now n1 and n2 are back.
+#[test]
+fn they_give_it_back_also_if_a_second_recovery_knows_nothing_of_that_placement() {
+    let (mut harness, shard, left) = recovered_with_a_wrong_site(TablesHarness::default());
+    let folder = harness.tables.clone();
+    place(&mut harness, shard, &[left]);
+    let epoch = harness.tables.shard(shard).unwrap().epoch;
+    let found = folder.nodes().map(|node| {
+        let last = if node.id == left.node { epoch.0 } else { 1 };
+        Inventory {
+            tables: (node.id == left.node).then(|| known(&folder)),
+            ..holds(node.process(), shard, (last, 9))
+        }
+    });
+    let found: Vec<_> = found.collect();
+    let again = recover(folder, &found, MANAGERS, NOW + 60_000).unwrap();
+    let row = again.tables.shard(shard).unwrap();
+    assert!(!row.begun.unwrap().uncertain);
+    assert!(
+        row.forced > Some(Epoch(1)),
+        "they would drop what they undo"
+    );
 }
 
 #[test]
