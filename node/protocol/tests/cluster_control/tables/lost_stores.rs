@@ -1,6 +1,6 @@
 //! Stores that a person declares lost: only what may be meant, and with a way back.
 
-use super::placed;
+use super::{TablesHarness, placed};
 use understudy_proto::ids::*;
 use understudy_protocol::tables::*;
 
@@ -109,7 +109,7 @@ fn the_choice_of_a_copy_ends_with_its_store() {
             mode,
             ..NamespaceSettings::default()
         };
-        let mut harness = super::TablesHarness::default();
+        let mut harness = TablesHarness::default();
         let (shard, nodes) = harness.place(settings, 3);
         harness.is_down(nodes[0].node);
         let forced = Forced {
@@ -124,7 +124,7 @@ fn the_choice_of_a_copy_ends_with_its_store() {
             forced,
         };
         harness.run(force).unwrap();
-        let chosen = |harness: &super::TablesHarness| {
+        let chosen = |harness: &TablesHarness| {
             let row = harness.tables.shard(shard).unwrap();
             row.forcing().is_some()
         };
@@ -138,5 +138,77 @@ fn the_choice_of_a_copy_ends_with_its_store() {
         harness.register("n2", 20, "new").unwrap();
         harness.change(shard, begin(6)).unwrap();
         assert_eq!(chosen(&harness), mode == ReplicationMode::InSync);
+    }
+}
+
+/// Fails over to the next epoch, with that process as the only one that is sealed.
+fn promote(harness: &mut TablesHarness, shard: ShardId, promoted: ProcessId, last: LogPosition) {
+    let row = harness.tables.shard(shard).unwrap();
+    let (epoch, preferred) = (row.epoch.next(), None);
+    if row.begun.is_none() {
+        let begin = RowOp::BeginFailover { epoch, preferred };
+        harness.change(shard, begin).unwrap();
+    }
+    let promote = RowOp::Promote {
+        epoch,
+        promoted,
+        last,
+        sealed: [promoted.copy()].into(),
+    };
+    harness.change(shard, promote).unwrap();
+}
+
+/// n2 acknowledges a write at 2.3, and n3 goes on without it up to 3.3. Then n2 leads again, and fails. n3 was given up by mistake, before
+/// that or after, so no cut lists it when it takes over. Up to the cut it may trim its log, and forget outcomes.
+#[test]
+fn the_cut_is_before_what_a_store_lacks_that_was_taken_back() {
+    for has_left_the_row in [true, false] {
+        let (mut harness, shard, nodes) = placed();
+        let (second, copy, last) = (nodes[1], nodes[2].copy(), LogPosition::new(3, 3));
+        let (shared, written) = (LogPosition::new(1, 1), LogPosition::new(2, 3));
+        harness.is_down(nodes[0].node);
+        promote(&mut harness, shard, second, shared);
+        promote(&mut harness, shard, nodes[2], shared);
+        harness.is_down(copy.node);
+        promote(&mut harness, shard, second, written);
+        let close = RowOp::CloseCuts {
+            copy: second.copy(),
+            followed: Epoch(4),
+        };
+        harness.change(shard, close).unwrap();
+
+        let lost = |copy| Command::DeclareStoreLost { copy };
+        harness.run(lost(nodes[0].copy())).unwrap();
+        if has_left_the_row {
+            harness.run(lost(copy)).unwrap();
+        }
+        harness.is_down(second.node);
+        let (epoch, preferred) = (Epoch(5), None);
+        let begin = RowOp::BeginFailover { epoch, preferred };
+        harness.change(shard, begin).unwrap();
+        harness.run(lost(copy)).unwrap();
+        harness.run(Command::TakeStoreBack { copy }).unwrap();
+        let back = harness.register("n3", 3, "again").unwrap();
+        if has_left_the_row {
+            let leaving = true;
+            let named = RowOp::AddJoining { copy, leaving };
+            harness.change(shard, named).unwrap();
+            let choose = Command::ForcePromotion {
+                shard,
+                revision: harness.tables.shard(shard).unwrap().revision,
+                forced: Forced {
+                    copy,
+                    least: last,
+                    stopped: Some(second),
+                },
+            };
+            harness.run(choose).unwrap();
+        }
+        promote(&mut harness, shard, back, last);
+
+        let row = harness.tables.shard(shard).unwrap();
+        let cut = row.assignment(copy).oldest_open_cut;
+        assert!(row.cut_lists(second.copy()), "{row:?}");
+        assert!(cut.is_some_and(|cut| cut <= shared), "{row:?}");
     }
 }
