@@ -181,7 +181,7 @@ impl Sessions {
         };
         gap.after = forgot_by;
         // No leader may have stepped the clock since the recovery.
-        self.floor_ms = self.clock_ms.max(recovered_ms);
+        self.floor_ms = self.floor_ms.max(self.clock_ms).max(recovered_ms);
         self.clock_ms = self.floor_ms + 1;
         let mut ended = Vec::new();
         for (client, row) in &mut self.rows {
