@@ -134,7 +134,9 @@ fn promotion(tables: &Tables, shard: ShardId, entry: &ShardRow) -> String {
     let namespace = tables.namespace(entry.namespace);
     let (name, first) = namespace.map_or(("", shard), |it| (it.name.as_str(), it.first_shard));
     let index = shard.0 - first.0;
-    let to = entry.promotable().next();
+    // The row may name a store that its node no longer has.
+    let is_its_store = |copy: &CopyId| tables.process_of(*copy).is_some();
+    let to = entry.promotable().find(is_its_store);
     let to = to.map_or("NODE".to_string(), |copy| copy.node.to_string());
     format!("`understudy cluster promote {index} --to {to} --force -n {name}`")
 }
