@@ -90,15 +90,16 @@ impl ShardRow {
     /// epoch than a recovered row knows. The cut of the recovery need not tell: a person may have given the store up, and taken it back.
     ///
     /// That also strikes a store from the cuts of ordinary failovers. So a log of an earlier epoch that no cut lists may part anywhere, too.
-    /// Only of the primary and its witnesses does the row know better: they were sealed for its epoch, or have followed it.
+    /// Only of the primary and its witnesses does the row know better: they were sealed for its epoch, or have followed it. A store that is
+    /// taken back while the row names it gets a cut of its own. Otherwise it joins anew, and later cuts say nothing of where it was before.
     pub(super) fn parts_at(&self, copy: CopyId, last: LogPosition) -> Option<LogPosition> {
         let listing = self
             .open_cuts
             .iter()
             .filter(|cut| cut.stores.contains(&copy));
+        let is_told = self.witnesses.contains(&copy) || self.cut_lists(copy);
         let is_known = self.primary.map(ProcessId::copy) == Some(copy)
-            || self.witnesses.contains(&copy)
-            || self.cut_lists(copy);
+            || (is_told && !self.joining.contains(&copy));
         let is_unknown = last.epoch > self.epoch || (last.epoch < self.epoch && !is_known);
         let anywhere = is_unknown.then_some(LogPosition::ZERO);
         listing.map(|cut| cut.cut).chain(anywhere).min()

@@ -9,7 +9,7 @@ use crate::tables::membership::NodeState;
 use crate::tables::refusal::{Refusal, not_allowed};
 use crate::tables::state::Tables;
 use crate::tables::watch::Changed;
-use understudy_proto::ids::{CopyId, ShardId};
+use understudy_proto::ids::{CopyId, LogPosition, ShardId};
 use understudy_proto::limits::LOST_STORES_MAX;
 
 impl Tables {
@@ -68,7 +68,8 @@ impl Tables {
         Ok(())
     }
 
-    /// Its copies are in no row any more. Whatever they have that others lack they give back like every copy that a row does not name.
+    /// Whatever its copies have that others lack they give back. One that is still a secondary may be promoted before that, and the cuts
+    /// that told where its log parts are gone. So it gets one before the first record.
     pub(super) fn take_store_back(&mut self, copy: CopyId, changes: &mut Changes) -> CommandResult {
         let Some(node) = self.node(copy.node).cloned() else {
             return Err(unknown_node(copy));
@@ -76,6 +77,12 @@ impl Tables {
         // The leader looks at the copies of a node whose row has changed.
         if self.naming.lost.remove(&copy) {
             self.set_node(node, changes);
+            let rows = self.naming.shards.iter_mut();
+            for (shard, row) in rows.filter(|(_, row)| row.is_secondary(copy)) {
+                row.open_cut(row.epoch, LogPosition::ZERO, [copy].into());
+                row.revision = changes.revision;
+                changes.push(Changed::Shard(*shard, row.clone()));
+            }
         }
         self.done(changes)
     }

@@ -212,3 +212,57 @@ fn the_cut_is_before_what_a_store_lacks_that_was_taken_back() {
         assert!(cut.is_some_and(|cut| cut <= shared), "{row:?}");
     }
 }
+
+/// n3 has 1.9, which n2 lacked when it took over. A person gives n3 up by mistake, and n3 takes over before it has followed anybody.
+#[test]
+fn neither_a_witness_nor_a_later_cut_vouches_for_a_store_that_was_taken_back() {
+    for is_witness in [true, false] {
+        let (mut harness, shard, nodes) = placed();
+        let (second, copy) = (nodes[1], nodes[2].copy());
+        let (shared, last) = (LogPosition::new(1, 1), LogPosition::new(1, 9));
+        harness.is_down(nodes[0].node);
+        let (epoch, preferred) = (Epoch(2), None);
+        let begin = RowOp::BeginFailover { epoch, preferred };
+        harness.change(shard, begin).unwrap();
+        let witness = is_witness.then_some(copy);
+        let first = RowOp::Promote {
+            epoch,
+            promoted: second,
+            last: shared,
+            sealed: witness.into_iter().chain([second.copy()]).collect(),
+        };
+        harness.change(shard, first).unwrap();
+        harness.is_down(copy.node);
+        for copy in [nodes[0].copy(), copy] {
+            harness.run(Command::DeclareStoreLost { copy }).unwrap();
+        }
+        harness.run(Command::TakeStoreBack { copy }).unwrap();
+        let back = harness.register("n3", 3, "again").unwrap();
+        if !is_witness {
+            let leaving = false;
+            let named = RowOp::AddJoining { copy, leaving };
+            harness.change(shard, named).unwrap();
+            promote(&mut harness, shard, second, LogPosition::new(2, 5));
+            assert!(harness.tables.shard(shard).unwrap().cut_lists(copy));
+        }
+        harness.is_down(second.node);
+        if !is_witness {
+            let choose = Command::ForcePromotion {
+                shard,
+                revision: harness.tables.shard(shard).unwrap().revision,
+                forced: Forced {
+                    copy,
+                    least: last,
+                    stopped: Some(second),
+                },
+            };
+            harness.run(choose).unwrap();
+        }
+        promote(&mut harness, shard, back, last);
+
+        let row = harness.tables.shard(shard).unwrap();
+        let cut = row.assignment(copy).oldest_open_cut;
+        assert!(row.cut_lists(second.copy()), "{row:?}");
+        assert!(cut.is_some_and(|cut| cut <= shared), "{row:?}");
+    }
+}
