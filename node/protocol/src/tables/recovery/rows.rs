@@ -23,6 +23,9 @@
 //! No log need show such a failover: a copy may have undone its tail for a primary whose records are gone. Its orphans show it. So whatever
 //! the epochs say, a cut lists every store that has orphans, unless a person gave it up.
 //!
+//! A store that was given up is in no cut any more, and is taken back if it answers. An old folder does not even tell which store that is.
+//! It may still be a secondary, and a later cut would vouch for its log. So a cut lists every secondary whose log ends in an earlier epoch.
+//!
 //! A disk shows a copy until its deletion is written. So what a running process holds may be gone a moment later, unless the row has it
 //! as a complete copy. Such a copy keeps the role that it has, as in every failover. But in an in_sync shard it may have entered the set
 //! since. If it has more than all others it is chosen as a person would choose it: it is promoted only if it still has as much.
@@ -98,7 +101,7 @@ impl Tables {
             let epoch = row.epoch;
             shard.open_forgotten_cuts(row, &self.naming.lost);
             let action = shard.go_on(row);
-            shard.list_who_has_orphans(row, &self.naming.lost);
+            shard.list_who_may_have_more(row, &self.naming.lost);
             if let Some(begun) = row.begun.filter(|_| found.strict) {
                 row.open_cut(begun.epoch, LogPosition::ZERO, missing);
             }
@@ -233,9 +236,13 @@ impl<'a> FoundShard<'a> {
         row.open_cut(self.last, LogPosition::ZERO, stores);
     }
 
-    /// One cut for the stores with orphans that no other lists. The row has the epoch by now from which it goes on.
-    fn list_who_has_orphans(&self, row: &mut ShardRow, lost: &BTreeSet<CopyId>) {
-        let held = self.copies.iter().filter(|(_, held)| held.orphans > 0);
+    /// One cut for the stores that have orphans or may get some, and that no other lists. The row has the epoch by now from which it goes on.
+    fn list_who_may_have_more(&self, row: &mut ShardRow, lost: &BTreeSet<CopyId>) {
+        let may_part = |copy: CopyId, last: LogPosition| {
+            row.is_secondary(copy) && last > LogPosition::ZERO && last.epoch < row.epoch
+        };
+        let held = self.copies.iter();
+        let held = held.filter(|(copy, held)| held.orphans > 0 || may_part(**copy, held.last));
         let stores = held.map(|(copy, _)| *copy);
         let stores = stores.filter(|copy| !lost.contains(copy) && !row.cut_lists(*copy));
         let stores = stores.collect();

@@ -1,7 +1,9 @@
 //! Stores that a person declares lost: only what may be meant, and with a way back.
 
+use super::recovery::{self, MANAGERS, NOW, runs};
 use super::{TablesHarness, placed};
 use understudy_proto::ids::*;
+use understudy_protocol::tables::recovery::recover;
 use understudy_protocol::tables::*;
 
 #[test]
@@ -144,8 +146,9 @@ fn the_choice_of_a_copy_ends_with_its_store() {
 /// Fails over to the next epoch, with that process as the only one that is sealed.
 fn promote(harness: &mut TablesHarness, shard: ShardId, promoted: ProcessId, last: LogPosition) {
     let row = harness.tables.shard(shard).unwrap();
-    let (epoch, preferred) = (row.epoch.next(), None);
+    let epoch = row.begun.map_or(row.epoch.next(), |begun| begun.epoch);
     if row.begun.is_none() {
+        let preferred = None;
         let begin = RowOp::BeginFailover { epoch, preferred };
         harness.change(shard, begin).unwrap();
     }
@@ -262,6 +265,44 @@ fn neither_a_witness_nor_a_later_cut_vouches_for_a_store_that_was_taken_back() {
 
         let row = harness.tables.shard(shard).unwrap();
         let cut = row.assignment(copy).oldest_open_cut;
+        assert!(row.cut_lists(second.copy()), "{row:?}");
+        assert!(cut.is_some_and(|cut| cut <= shared), "{row:?}");
+    }
+}
+
+/// The same logs. n3 is given up during a failover, so it stays a secondary. Then the managers are lost, and n3 answers the recovery, which
+/// takes it back. The folder need not even know that it was given up. n2 goes on while n3 is slow, and later n3 takes over.
+#[test]
+fn no_later_cut_vouches_for_a_store_that_a_recovery_took_back() {
+    for folder_knows in [true, false] {
+        let (mut harness, shard, nodes) = recovery::placed(ReplicationMode::Lazy);
+        let (second, third) = (nodes[1], nodes[2]);
+        let shared = LogPosition::new(1, 1);
+        harness.is_down(nodes[0].node);
+        harness.is_down(third.node);
+        promote(&mut harness, shard, second, shared);
+        let lost = |node: ProcessId| Command::DeclareStoreLost { copy: node.copy() };
+        harness.run(lost(nodes[0])).unwrap();
+        let first = harness.register("n1", 11, "new").unwrap();
+        let older = harness.tables.clone();
+        let (epoch, preferred) = (Epoch(3), None);
+        let begin = RowOp::BeginFailover { epoch, preferred };
+        harness.change(shard, begin).unwrap();
+        harness.run(lost(third)).unwrap();
+
+        let followed = harness.tables.clone();
+        let mut found = [(first, (0, 0)), (second, (2, 5)), (third, (1, 9))]
+            .map(|(node, last)| runs(node, shard, last, &followed));
+        found[0].copies.clear();
+        let folder = if folder_knows { followed } else { older };
+        harness.tables = recover(folder, &found, MANAGERS, NOW).unwrap().tables;
+        assert!(!harness.tables.is_lost(third.copy()));
+        promote(&mut harness, shard, second, LogPosition::new(2, 5));
+        harness.is_down(second.node);
+        promote(&mut harness, shard, third, LogPosition::new(1, 9));
+
+        let row = harness.tables.shard(shard).unwrap();
+        let cut = row.assignment(third.copy()).oldest_open_cut;
         assert!(row.cut_lists(second.copy()), "{row:?}");
         assert!(cut.is_some_and(|cut| cut <= shared), "{row:?}");
     }
