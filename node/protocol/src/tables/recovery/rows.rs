@@ -276,9 +276,12 @@ impl<'a> FoundShard<'a> {
             if row.is_in_sync() && !self.choose_members(row) {
                 action = RecoveryAction::Person;
             }
-        } else if row.is_in_sync() && !self.is_certain(row) {
+        } else if row.is_in_sync() {
             // It may be cut off and follow old tables, while others committed without it.
-            action = RecoveryAction::Person;
+            if !self.is_certain(row) {
+                action = RecoveryAction::Person;
+            }
+            self.drop_silent_members(row);
         }
         self.begin_failover(row, action);
         let is_here = |copy| self.found.has_store(copy);
@@ -307,6 +310,14 @@ impl<'a> FoundShard<'a> {
                 marked.expect("a secondary may join anew");
             }
         }
+    }
+
+    /// Beside a primary that runs. They may have left the set since, or have deleted their copies, and would be promoted with what is left.
+    fn drop_silent_members(&self, row: &mut ShardRow) {
+        let primary = row.primary.map(ProcessId::copy);
+        let stays = |copy: &CopyId| self.found.has_store(*copy) || primary == Some(*copy);
+        row.in_sync.retain(stays);
+        row.eligible.retain(stays);
     }
 
     /// A shard that the tables do not show as placed, though it may be. False: it certainly is not, or there is no node.

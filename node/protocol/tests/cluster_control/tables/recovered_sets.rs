@@ -151,6 +151,11 @@ fn a_copy_that_may_be_being_deleted_and_has_most_is_promoted_only_with_all_of_it
     harness.change(shard, whole).unwrap();
 }
 
+/// Of a complete copy: in an in_sync shard only if it has answered.
+fn may_be_promoted(mode: ReplicationMode, answering: &[usize], node: usize) -> bool {
+    mode == ReplicationMode::Lazy || answering.contains(&node)
+}
+
 /// The folder and all nodes followed a manager that was cut off. The leader let n3 go meanwhile, and said so in the answer to a heartbeat.
 #[test]
 fn a_copy_that_was_deleted_by_a_row_that_nobody_knows_joins_anew() {
@@ -165,7 +170,9 @@ fn a_copy_that_was_deleted_by_a_row_that_nobody_knows_joins_anew() {
             let tables = recovered(&harness, &found).tables;
             let row = tables.shard(shard).unwrap();
             let candidates: Vec<CopyId> = row.candidates().collect();
-            assert_eq!(candidates, [nodes[1].copy(), nodes[0].copy()]);
+            let second = may_be_promoted(mode, answering, 1).then_some(nodes[1].copy());
+            let expected = Vec::from_iter(second.into_iter().chain([nodes[0].copy()]));
+            assert_eq!(candidates, expected);
             assert!(row.joining.contains(&nodes[2].copy()), "{row:?}");
         }
     }
@@ -217,7 +224,8 @@ fn a_copy_whose_deletion_is_not_written_yet_joins_anew() {
             let tables = recovered(&harness, &found).tables;
             let row = tables.shard(shard).unwrap();
             assert_eq!(row.joining, [nodes[2].copy()].into(), "{row:?}");
-            assert!(row.promotable().any(|copy| copy == nodes[1].copy()));
+            let is_candidate = row.promotable().any(|copy| copy == nodes[1].copy());
+            assert_eq!(is_candidate, may_be_promoted(mode, answering, 1));
         }
     }
 }
@@ -322,4 +330,16 @@ fn a_member_counts_as_missing_that_answers_beside_another_store_of_its_node() {
     assert_eq!(answers((1, 20)), (RecoveryAction::Person, true));
     // Others have all that it has.
     assert_eq!(answers((1, 9)), (RecoveryAction::Failover, false));
+}
+
+/// The primary reaches no managers. They have removed the third copy since, and its node has deleted it.
+#[test]
+fn a_silent_member_is_no_candidate_beside_a_primary_that_runs() {
+    let (harness, shard, nodes) = placed(ReplicationMode::InSync);
+    let found = [0, 1].map(|n| runs(nodes[n], shard, (1, 9), &harness.tables));
+    let Recovered { tables, report } = recovered(&harness, &found);
+    assert_eq!(report.shards[0].action, RecoveryAction::Failover);
+    let mut candidates: Vec<CopyId> = tables.shard(shard).unwrap().promotable().collect();
+    candidates.sort();
+    assert_eq!(candidates, [nodes[0].copy(), nodes[1].copy()]);
 }
