@@ -12,6 +12,7 @@ const LOST: &str = "limit: a store counts as lost";
 const EXCLUDED: &str = "limit: a store is at a site that the namespace excludes";
 const LOWERED: &str = "limit: those that run have not heard of a lower minimum";
 const REPLACED: &str = "limit: a machine runs that was replaced with the lost managers";
+const FORGOTTEN: &str = "limit: the tables have no row of a node";
 const UNSUSPECTED: &str = "limit: only stores that nobody knows are missing";
 
 impl World {
@@ -29,6 +30,7 @@ impl World {
         }
         self.truth.writes = writes;
         self.allow_for_numbers_beside_a_process_that_runs(loss);
+        self.allow_for_numbers_of_nodes_without_a_row();
         self.allow_for_ids_given_again(loss);
     }
 
@@ -102,6 +104,17 @@ impl World {
                 self.reached.insert(REPLACED);
             }
         }
+    }
+
+    /// Such a node counts on from the same number after each recovery that does not know it. No row names its earlier processes.
+    fn allow_for_numbers_of_nodes_without_a_row(&mut self) {
+        let mut processes = std::mem::take(&mut self.truth.processes);
+        let before = processes.len();
+        processes.retain(|it| self.tables().node(it.node).is_some());
+        if processes.len() < before {
+            self.reached.insert(FORGOTTEN);
+        }
+        self.truth.processes = processes;
     }
 
     /// The recovery takes it that everybody has answered, so (c) and (d) do not hold for what only the others have. They stay away.

@@ -7,7 +7,7 @@
 //! Not drawn: sessions, restores, damaged copies, older feature levels, managers that were set back, clocks that go back, and two
 //! recoveries that know nothing of each other.
 //!
-//! More seeds with `HISTORIES=20000`, from another one with `HISTORIES_FROM`, one with `HISTORY=seed`. `--nocapture` shows how often each
+//! More seeds with `HISTORIES=200000`, from another one with `HISTORIES_FROM`, one with `HISTORY=seed`. `--nocapture` shows how often each
 //! situation was reached.
 
 mod copies;
@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use world::World;
 
-const HISTORIES: u64 = 400;
+const HISTORIES: u64 = 5_000;
 
 /// Without these the histories would prove little.
 const SITUATIONS: &[&str] = &[
