@@ -9,7 +9,7 @@ use crate::tables::membership::NodeState;
 use crate::tables::refusal::{Refusal, not_allowed};
 use crate::tables::state::Tables;
 use crate::tables::watch::Changed;
-use understudy_proto::ids::{CopyId, LogPosition, ShardId};
+use understudy_proto::ids::{CopyId, Incarnation, LogPosition, ProcessId, ShardId};
 use understudy_proto::limits::LOST_STORES_MAX;
 
 impl Tables {
@@ -69,7 +69,8 @@ impl Tables {
     }
 
     /// Whatever its copies have that others lack they give back. One that is still a secondary may be promoted before that, and the cuts
-    /// that told where its log parts are gone. So it gets one before the first record.
+    /// that told where its log parts are gone. So it gets one before the first record. So does one that a recovery named in the
+    /// primary's place, as a process that never was.
     pub(super) fn take_store_back(&mut self, copy: CopyId, changes: &mut Changes) -> CommandResult {
         let Some(node) = self.node(copy.node).cloned() else {
             return Err(unknown_node(copy));
@@ -77,8 +78,11 @@ impl Tables {
         // The leader looks at the copies of a node whose row has changed.
         if self.naming.lost.remove(&copy) {
             self.set_node(node, changes);
+            let is_named = |it: ProcessId| it.copy() == copy && it.incarnation == Incarnation::ZERO;
             let rows = self.naming.shards.iter_mut();
-            for (shard, row) in rows.filter(|(_, row)| row.is_secondary(copy)) {
+            let rows =
+                rows.filter(|(_, row)| row.is_secondary(copy) || row.primary.is_some_and(is_named));
+            for (shard, row) in rows {
                 row.open_cut(row.epoch, LogPosition::ZERO, [copy].into());
                 row.revision = changes.revision;
                 changes.push(Changed::Shard(*shard, row.clone()));

@@ -24,7 +24,8 @@
 //! the epochs say, a cut lists every store that has orphans, unless a person gave it up.
 //!
 //! A store that was given up is in no cut any more, and is taken back if it answers. An old folder does not even tell which store that is.
-//! It may still be a secondary, and a later cut would vouch for its log. So a cut lists every secondary whose log ends in an earlier epoch.
+//! It may still be a secondary, or become a complete copy here, and a later cut or the primary's place would vouch for its log. So a cut
+//! before the first record lists every complete copy whose log ends in an earlier epoch.
 //!
 //! A disk shows a copy until its deletion is written. So what a running process holds may be gone a moment later, unless the row has it
 //! as a complete copy. Such a copy keeps the role that it has, as in every failover. But in an in_sync shard it may have entered the set
@@ -236,16 +237,19 @@ impl<'a> FoundShard<'a> {
         row.open_cut(self.last, LogPosition::ZERO, stores);
     }
 
-    /// One cut for the stores that have orphans or may get some, and that no other lists. The row has the epoch by now from which it goes on.
+    /// One cut for the stores that have orphans or may get some, unless another tells of that. The row has the epoch by now from which it goes on.
     fn list_who_may_have_more(&self, row: &mut ShardRow, lost: &BTreeSet<CopyId>) {
         let may_part = |copy: CopyId, last: LogPosition| {
-            row.is_secondary(copy) && last > LogPosition::ZERO && last.epoch < row.epoch
+            let is_old = last > LogPosition::ZERO && last.epoch < row.epoch;
+            let mut cuts = row.open_cuts.iter();
+            let is_told = cuts.any(|it| it.cut == LogPosition::ZERO && it.stores.contains(&copy));
+            is_old && !is_told && row.full_copies().any(|full| full == copy)
         };
-        let held = self.copies.iter();
-        let held = held.filter(|(copy, held)| held.orphans > 0 || may_part(**copy, held.last));
+        let held = self.copies.iter().filter(|(copy, held)| {
+            (held.orphans > 0 && !row.cut_lists(**copy)) || may_part(**copy, held.last)
+        });
         let stores = held.map(|(copy, _)| *copy);
-        let stores = stores.filter(|copy| !lost.contains(copy) && !row.cut_lists(*copy));
-        let stores = stores.collect();
+        let stores = stores.filter(|copy| !lost.contains(copy)).collect();
         row.open_cut(row.epoch, LogPosition::ZERO, stores);
     }
 

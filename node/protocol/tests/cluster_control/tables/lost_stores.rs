@@ -1,6 +1,6 @@
 //! Stores that a person declares lost: only what may be meant, and with a way back.
 
-use super::recovery::{self, MANAGERS, NOW, runs};
+use super::recovery::{self, MANAGERS, NOW, holds, runs};
 use super::{TablesHarness, placed};
 use understudy_proto::ids::*;
 use understudy_protocol::tables::recovery::recover;
@@ -306,4 +306,65 @@ fn no_later_cut_vouches_for_a_store_that_a_recovery_took_back() {
         assert!(row.cut_lists(second.copy()), "{row:?}");
         assert!(cut.is_some_and(|cut| cut <= shared), "{row:?}");
     }
+}
+
+/// The same logs, and n3 was given up. A new copy on n1 has all that n2 acknowledged, but still joins when n2 is lost with the managers. So
+/// the recovery names n3 in the primary's place. Either it takes n3 back, or a person has, and n3 joins and is listed by a later cut.
+/// A person may also give n3 up after the recovery, and take it back.
+#[test]
+fn a_recovery_does_not_vouch_for_the_old_copy_that_it_names_as_primary() {
+    let cuts = [(false, false), (true, false), (false, true)].map(|(joins, again)| {
+        let (mut harness, shard, nodes) = recovery::placed(ReplicationMode::Lazy);
+        let (mut second, third) = (nodes[1], nodes[2]);
+        let lost = |node: ProcessId| Command::DeclareStoreLost { copy: node.copy() };
+        let join = |node: ProcessId| RowOp::AddJoining {
+            copy: node.copy(),
+            leaving: false,
+        };
+        harness.is_down(nodes[0].node);
+        harness.is_down(third.node);
+        promote(&mut harness, shard, second, LogPosition::new(1, 1));
+        harness.run(lost(nodes[0])).unwrap();
+        if joins {
+            harness.run(lost(third)).unwrap();
+            let copy = third.copy();
+            harness.run(Command::TakeStoreBack { copy }).unwrap();
+            let back = harness.register("n3", 3, "again").unwrap();
+            harness.change(shard, join(back)).unwrap();
+            harness.is_down(back.node);
+            second = harness.register("n2", 2, "again").unwrap();
+            promote(&mut harness, shard, second, LogPosition::new(2, 5));
+        }
+        let first = harness.register("n1", 11, "new").unwrap();
+        harness.change(shard, join(first)).unwrap();
+        harness.is_down(second.node);
+        let old = harness.tables.shard(shard).unwrap().epoch;
+        let (epoch, preferred) = (old.next(), None);
+        let begin = RowOp::BeginFailover { epoch, preferred };
+        harness.change(shard, begin).unwrap();
+        if !joins {
+            harness.run(lost(third)).unwrap();
+        }
+
+        let found = [
+            runs(first, shard, (old.0, 7), &harness.tables),
+            holds(third, shard, (1, 9)),
+        ];
+        harness.tables = recovery::recovered(&harness, &found).tables;
+        if again {
+            let copy = third.copy();
+            harness.is_down(copy.node);
+            harness.run(lost(third)).unwrap();
+            harness.run(Command::TakeStoreBack { copy }).unwrap();
+        }
+        let back = harness.register("n3", 3, "b").unwrap();
+        promote(&mut harness, shard, back, LogPosition::new(1, 9));
+        harness.run(lost(second)).unwrap();
+
+        let row = harness.tables.shard(shard).unwrap();
+        assert!(row.cut_lists(first.copy()), "{row:?}");
+        row.assignment(back.copy()).oldest_open_cut.unwrap()
+    });
+    let shared = LogPosition::new(1, 1);
+    assert!(cuts.iter().all(|cut| *cut <= shared), "{cuts:?}");
 }
