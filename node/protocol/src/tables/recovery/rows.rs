@@ -426,7 +426,8 @@ impl<'a> FoundShard<'a> {
             RecoveryAction::Person => Some(FOR_A_PERSON),
             _ => self.best.filter(may_go).map(|(_, last)| last),
         };
-        let is_sure = self.found.all && least.is_none();
+        // What an earlier recovery missed may have been replaced since. No table names it any more, but it may be taken back.
+        let is_sure = self.found.all && least.is_none() && !row.is_uncertain();
         row.begun = Some(Begun {
             epoch: self.found.epoch_after(highest),
             preferred,

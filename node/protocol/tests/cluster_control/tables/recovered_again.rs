@@ -1,7 +1,7 @@
 //! A second recovery of the managers: the nodes follow the tables of the first one, which may have known less than a folder that is found later.
 
 use super::TablesHarness;
-use super::recovery::{MANAGERS, NOW, create, holds, place, placed, runs};
+use super::recovery::{MANAGERS, NOW, create, holds, known, place, placed, recovered, runs};
 use understudy_proto::ids::*;
 use understudy_protocol::tables::recovery::*;
 use understudy_protocol::tables::*;
@@ -85,4 +85,46 @@ fn what_was_deleted_since_the_first_recovery_stays_so_and_what_is_deleted_later_
     assert_eq!(left.harness.tables.namespace_by_name("main"), None);
     left.harness.run(delete("later")).unwrap();
     assert!(left.harness.tables.shard_is_deleted(left.later));
+}
+
+/// The shard went on in epoch 2 on n4 and n5, and n1 to n3 lost their power before they had kept that row. The first recovery waits for a
+/// person, who replaces n4 and n5. So every store answers the second one. Then the old disk of n4 is found. It may not know that its last
+/// records were committed, and keeps them only if the row says that they may have been.
+#[test]
+fn a_second_recovery_keeps_the_doubt_of_the_first_about_stores_that_were_replaced() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
+    let missing = [4, 5].map(|n| harness.register(&format!("n{n}"), n, "a").unwrap());
+    let found = nodes.iter().map(|node| Inventory {
+        tables: Some(known(&harness.tables)),
+        ..holds(*node, shard, (1, 9))
+    });
+    let found: Vec<_> = found.collect();
+    harness.tables = recovered(&harness, &found).tables;
+    assert!(harness.tables.shard(shard).unwrap().awaits_a_person());
+
+    for copy in missing.map(ProcessId::copy) {
+        harness.run(Command::DeclareStoreLost { copy }).unwrap();
+    }
+    let stores = [(1, 1), (2, 2), (3, 3), (4, 40), (5, 50)];
+    let nodes = stores.map(|(n, store)| harness.register(&format!("n{n}"), store, "b").unwrap());
+    let mut found = nodes.map(|node| runs(node, shard, (1, 9), &harness.tables));
+    found[3..].iter_mut().for_each(|new| new.copies.clear());
+    let second = recover(harness.tables, &found, MANAGERS, NOW + 60_000).unwrap();
+    assert_eq!(second.report.shards[0].action, RecoveryAction::Failover);
+    harness.tables = second.tables;
+    let promote = RowOp::Promote {
+        epoch: second.report.shards[0].new_epoch,
+        promoted: nodes[0],
+        last: LogPosition::new(1, 9),
+        sealed: nodes[..3].iter().map(|node| node.copy()).collect(),
+    };
+    harness.change(shard, promote).unwrap();
+
+    let copy = missing[0].copy();
+    harness.is_down(copy.node);
+    harness.run(Command::TakeStoreBack { copy }).unwrap();
+    harness.register("n4", 4, "found").unwrap();
+    let row = harness.tables.shard(shard).unwrap();
+    assert!(row.assignment(copy).forced > Some(Epoch(2)), "{row:?}");
+    assert_eq!(row.open_cuts, [], "nothing waits for what was given up");
 }
