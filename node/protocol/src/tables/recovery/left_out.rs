@@ -35,6 +35,7 @@ impl Tables {
                 self.take_back(folder, namespace);
                 // Its rows are as old as the folder.
                 found.current = false;
+                found.taken_back.insert(namespace.id);
             }
         }
     }

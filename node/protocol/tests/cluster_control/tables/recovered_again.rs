@@ -128,3 +128,48 @@ fn a_second_recovery_keeps_the_doubt_of_the_first_about_stores_that_were_replace
     assert!(row.assignment(copy).forced > Some(Epoch(2)), "{row:?}");
     assert_eq!(row.open_cuts, [], "nothing waits for what was given up");
 }
+
+/// The same events, but the first recovery does not know the namespace, so no row keeps its doubt. A newer folder brings the namespace back.
+#[test]
+fn a_namespace_that_comes_back_has_the_doubt_of_the_recovery_that_did_not_know_it() {
+    for mode in [ReplicationMode::InSync, ReplicationMode::Lazy] {
+        let (mut harness, _, nodes) = placed(mode);
+        let missing = [4, 5].map(|n| harness.register(&format!("n{n}"), n, "a").unwrap());
+        let older = harness.tables.clone();
+        let shard = create(&mut harness, "later", mode);
+        place(&mut harness, shard, &nodes);
+        let newer = harness.tables.clone();
+        let found = nodes.iter().map(|node| Inventory {
+            tables: Some(known(&older)),
+            ..holds(*node, shard, (1, 9))
+        });
+        let found: Vec<_> = found.collect();
+        harness.tables = recover(older, &found, MANAGERS, NOW).unwrap().tables;
+
+        for copy in missing.map(ProcessId::copy) {
+            harness.run(Command::DeclareStoreLost { copy }).unwrap();
+        }
+        let stores = [(1, 1), (2, 2), (3, 3), (4, 40), (5, 50)];
+        let nodes = stores.map(|(n, id)| harness.register(&format!("n{n}"), id, "b").unwrap());
+        let mut found = nodes.map(|node| runs(node, shard, (1, 9), &harness.tables));
+        found[3..].iter_mut().for_each(|new| new.copies.clear());
+        harness.tables = recover(newer, &found, MANAGERS, NOW + 60_000)
+            .unwrap()
+            .tables;
+        let epoch = harness.tables.shard(shard).unwrap().begun.unwrap().epoch;
+        assert!(epoch > Epoch(2), "n4 has other records of epoch {epoch}");
+        let promote = RowOp::Promote {
+            epoch,
+            promoted: nodes[0],
+            last: LogPosition::new(1, 9),
+            sealed: nodes[..3].iter().map(|node| node.copy()).collect(),
+        };
+        harness.change(shard, promote).unwrap();
+
+        harness.is_down(missing[0].node);
+        let back = harness.register("n4", 4, "found").unwrap();
+        let row = harness.tables.shard(shard).unwrap();
+        let keeps = row.assignment(back.copy()).forced > Some(Epoch(2));
+        assert_eq!(keeps, mode == ReplicationMode::InSync, "{row:?}");
+    }
+}
