@@ -7,11 +7,12 @@
 //! A store that is missing tells of that when it registers, which is before any of its copies can be promoted. So the tables keep which
 //! revisions nobody remembered, and the sessions end then. A node has that change before it has the row of the promotion.
 //! A process that a later recovery takes in as it runs never registers, so that recovery looks at what its store forgot.
+//! Nodes are not told which revisions these are. So with a folder from before a recovery all revisions before that one count as such.
 //!
 //! Only what a node followed counts as remembered. The folder's later revisions may be those of managers that were set back, and a session
 //! may have ended when one of them was given first (`branch`).
 
-use super::{Inventory, KnownTables};
+use super::{Inventories, Inventory, KnownTables};
 use crate::tables::sessions::{Session, SessionState, Unremembered};
 use crate::tables::state::Tables;
 use std::collections::BTreeMap;
@@ -45,6 +46,27 @@ impl Tables {
         }
         let floor = &mut self.sessions.floor_ms;
         *floor = known.registration_floor_ms.max(*floor);
+    }
+
+    /// These tables are the newest that anybody remembers. The last recovery gave its revision to all nodes and to the settings, so none of
+    /// them has a lower one. That covers what the folder has noted, too.
+    pub(super) fn doubt_time_before_last_recovery(
+        &mut self,
+        folder: &Tables,
+        found: &Inventories,
+        now_ms: u64,
+    ) {
+        let is_doubted = self.is_strict() && found.were_recovered_since(folder);
+        let Some((_, known)) = found.newest.filter(|_| is_doubted) else {
+            return;
+        };
+        let nodes = known.nodes.iter().map(|node| node.revision);
+        let settings = known.settings.iter().map(|settings| settings.revision);
+        self.sessions.unremembered = vec![Unremembered {
+            after: Revision::ZERO,
+            before: nodes.chain(settings).fold(known.revision, Revision::min),
+            at_ms: now_ms,
+        }];
     }
 
     /// These tables are the newest that anybody remembers, and still have their revision. Gives the revision up to which they have every

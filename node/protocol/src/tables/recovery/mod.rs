@@ -81,6 +81,7 @@ pub fn recover(
     found.missing = tables.missing_stores(&found);
     tables.take_in_nodes(&folder, &mut found, &mut report);
     tables.take_stores_back(&found, folder.revision);
+    tables.doubt_time_before_last_recovery(&folder, &found, now_ms);
     let remembered = tables.end_forgotten_sessions(inventories, now_ms);
     tables.revision = found.revision_after(tables.newest_revision(inventories));
     report.new_revision = tables.revision;

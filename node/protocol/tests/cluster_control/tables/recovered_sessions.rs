@@ -229,3 +229,39 @@ fn a_session_that_the_nodes_have_forgotten_is_not_open_again_by_a_set_back_folde
 fn a_session_that_the_nodes_have_forgotten_is_not_opened_anew_by_a_set_back_floor() {
     assert!(!is_accepted_after_it_was_forgotten(false));
 }
+
+/// n1 and n2 went on with the lost managers, and the first recovery missed them. Only its managers know that. A second one is made from a
+/// folder of the time before, to bring a namespace back.
+#[test]
+fn a_folder_from_before_a_recovery_does_not_hide_what_a_store_that_it_missed_forgot() {
+    for answers in [false, true] {
+        let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
+        harness.clock(NOW - 10_000).unwrap();
+        let client = ClientId::from_parts(NOW - 9_000, 1);
+        assert!(is_accepted(&mut harness, client));
+        let folder = harness.tables.clone();
+        harness.run(Command::CloseSession { client }).unwrap();
+        let forgot_by = harness.tables.revision();
+        let found = [runs(nodes[2], shard, (1, 9), &folder)];
+        let first = recover(folder.clone(), &found, MANAGERS, NOW - 5_000);
+        let first = first.unwrap().tables;
+
+        let since = Inventory {
+            forgot_by: first.revision(),
+            ..runs(nodes[2], shard, (1, 9), &first)
+        };
+        let back = Inventory {
+            forgot_by,
+            ..holds(nodes[0], shard, (1, 20))
+        };
+        let found: Vec<_> = [since].into_iter().chain(answers.then_some(back)).collect();
+        harness.tables = recover(folder, &found, MANAGERS, NOW).unwrap().tables;
+        assert!(is_accepted(&mut harness, client), "n3 remembers its tables");
+        starts(&mut harness, 1, "b", forgot_by);
+        assert!(!is_accepted(&mut harness, client), "it would run twice");
+        let new = ClientId::from_parts(NOW + 1, 1);
+        assert!(is_accepted(&mut harness, new));
+        starts(&mut harness, 2, "b", forgot_by);
+        assert!(is_accepted(&mut harness, new), "sessions end once for that");
+    }
+}
