@@ -173,3 +173,43 @@ fn a_namespace_that_comes_back_has_the_doubt_of_the_recovery_that_did_not_know_i
         assert_eq!(keeps, mode == ReplicationMode::InSync, "{row:?}");
     }
 }
+
+/// The lost managers made a namespace after every folder, and only n4 and n5 have it. The first recovery misses these two, and keeps its
+/// ids free. They are replaced, so every store answers a second one, which brings `later` back. Then the old disk of n4 is found.
+#[test]
+fn a_folder_from_before_a_recovery_does_not_give_the_ids_that_it_kept_free() {
+    let (mut harness, _, nodes) = placed(ReplicationMode::Lazy);
+    let missing = [4, 5].map(|n| harness.register(&format!("n{n}"), n, "a").unwrap());
+    let older = harness.tables.clone();
+    let later = create(&mut harness, "later", ReplicationMode::Lazy);
+    place(&mut harness, later, &nodes);
+    let newer = harness.tables.clone();
+    let last = create(&mut harness, "last", ReplicationMode::InSync);
+    place(&mut harness, last, &missing);
+    let joined = harness.register("n6", 6, "a").unwrap();
+    let found = nodes.iter().map(|node| Inventory {
+        tables: Some(known(&older)),
+        ..holds(*node, later, (1, 9))
+    });
+    let found: Vec<_> = found.collect();
+    harness.tables = recover(older, &found, MANAGERS, NOW).unwrap().tables;
+
+    for copy in missing.map(ProcessId::copy) {
+        harness.run(Command::DeclareStoreLost { copy }).unwrap();
+    }
+    let stores = [(1, 1), (2, 2), (3, 3), (4, 40), (5, 50)];
+    let nodes = stores.map(|(n, id)| harness.register(&format!("n{n}"), id, "b").unwrap());
+    let mut found = nodes.map(|node| runs(node, later, (1, 9), &harness.tables));
+    found[3..].iter_mut().for_each(|new| new.copies.clear());
+    let second = recover(newer, &found, MANAGERS, NOW + 60_000).unwrap();
+    harness.tables = second.tables;
+    assert!(harness.tables.shard(later).is_some());
+
+    let new = create(&mut harness, "new", ReplicationMode::InSync);
+    assert_ne!(new, last, "the copy of n4 would pass for one of `new`");
+    let name = "new".to_string();
+    harness.run(Command::DeleteNamespace { name }).unwrap();
+    assert!(!harness.tables.shard_is_deleted(last), "n4 has its writes");
+    let other = harness.register("n7", 7, "a").unwrap();
+    assert_ne!(other.node, joined.node, "n6 would need an empty folder");
+}
