@@ -15,6 +15,9 @@ use understudy_proto::ids::Epoch;
 impl Inventories<'_> {
     /// Above the `highest` that was found, and above what those that are missing may have.
     pub(super) fn epoch_after(&self, highest: Epoch) -> Epoch {
+        if self.all {
+            return highest.next();
+        }
         let second = (UNKNOWN + self.recovery / 1_000) % EPOCHS;
         let epoch = highest.0 - highest.0 % EPOCHS + second;
         match epoch > highest.0 {

@@ -35,7 +35,6 @@ impl Tables {
                 self.take_back(folder, namespace);
                 // Its rows are as old as the folder.
                 found.current = false;
-                found.taken_back.insert(namespace.id);
             }
         }
     }
@@ -67,10 +66,7 @@ impl Tables {
             })
         };
         let mut stores = found.stores.values();
-        if !found.all
-            || found.were_recovered_since(folder)
-            || stores.any(|it| shows_other_tables(it))
-        {
+        if !found.all || stores.any(|it| shows_other_tables(it)) {
             self.naming.unknown = self.naming.gaps();
         }
     }

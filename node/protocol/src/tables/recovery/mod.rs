@@ -90,7 +90,7 @@ pub fn recover(
     }
     tables.doubt_deletions(&folder, &found, report.newer.is_some());
     tables.recover_rows(&found, &mut report);
-    tables.reserve_ids(&folder, &found, &mut report);
+    tables.reserve_ids(&found, &mut report);
     tables.raise_floor(inventories);
     report.registration_floor_ms = tables.sessions.floor_ms;
     let lost: Vec<String> = tables
@@ -214,7 +214,7 @@ impl Tables {
             });
         }
         let known = found.stores.values().any(|found| found.tables.is_some());
-        found.all = known && found.missing.is_empty();
+        found.all = known && found.missing.is_empty() && !found.were_recovered_since(folder);
         let ids = self.membership.nodes.keys().chain(found.stores.keys());
         let last = ids.copied().max().unwrap_or_default();
         let last = last.max(self.membership.last_id);
@@ -223,7 +223,7 @@ impl Tables {
 
     /// Ids are given once. Copies of shards that the tables do not know are of namespaces that were made since: nobody deletes
     /// them, and no other shard gets their ids.
-    fn reserve_ids(&mut self, folder: &Tables, found: &Inventories, report: &mut RecoveryReport) {
+    fn reserve_ids(&mut self, found: &Inventories, report: &mut RecoveryReport) {
         let naming = &mut self.naming;
         let named = naming.shards.keys().next_back().copied();
         let known = naming.last_shard.max(named.unwrap_or_default());
@@ -238,7 +238,7 @@ impl Tables {
                 report.unknown.push(UnknownShard { shard, copies });
             }
         }
-        last = ShardId(last.0 + found.apart(folder));
+        last = ShardId(last.0 + found.apart());
         if last > known {
             naming.unknown.push((known.next(), last));
         }
@@ -287,16 +287,15 @@ impl Inventories<'_> {
     /// `folder` from before another recovery lacks the margin of that one.
     fn margin(&self, folder: &Tables) -> u64 {
         match self.all || self.were_recovered_since(folder) {
-            true => self.apart(folder),
+            true => self.apart(),
             false => UNKNOWN,
         }
     }
 
     /// The same for ids that mix up data when they are given twice. Who does not answer may have gone on with managers that somebody
-    /// recovered there, from the same tables as here. So each recovery goes on from its own millisecond. With a `folder` from before
-    /// another one it does so even if all answer: the stores which that one missed may have been replaced since, and may be taken back.
-    fn apart(&self, folder: &Tables) -> u64 {
-        match self.all && !self.were_recovered_since(folder) {
+    /// recovered there, from the same tables as here. So each recovery goes on from its own millisecond.
+    fn apart(&self) -> u64 {
+        match self.all {
             true => 0,
             false => UNKNOWN + self.recovery,
         }

@@ -263,11 +263,11 @@ impl<'a> FoundShard<'a> {
             self.let_the_empty_join(row);
         }
         let begun = row.begun.is_some() || self.promised > row.epoch;
-        if runs && speaks && self.found.has_all_of(row) && !begun {
+        if runs && speaks && self.found.all && !begun {
             return RecoveryAction::Stays;
         }
         if row.epoch == Epoch::ZERO && !self.take_as_placed(row) {
-            if self.found.strict && !self.found.has_all_of(row) {
+            if self.found.strict && !self.found.all {
                 row.forced = Some(Epoch::ZERO);
             }
             return RecoveryAction::Placement;
@@ -326,7 +326,7 @@ impl<'a> FoundShard<'a> {
 
     /// A shard that the tables do not show as placed, though it may be. False: it certainly is not, or there is no node.
     fn take_as_placed(&self, row: &mut ShardRow) -> bool {
-        let untouched = self.copies.is_empty() && self.found.has_all_of(row);
+        let untouched = self.copies.is_empty() && self.found.all;
         let Some(copy) = self.somebody(row).or(self.any_store).filter(|_| !untouched) else {
             return false;
         };
@@ -426,14 +426,10 @@ impl<'a> FoundShard<'a> {
             RecoveryAction::Person => Some(FOR_A_PERSON),
             _ => self.best.filter(may_go).map(|(_, last)| last),
         };
-        let has_all = self.found.has_all_of(row);
         // What an earlier recovery missed may have been replaced since. No table names it any more, but it may be taken back.
-        let is_sure = has_all && least.is_none() && !row.is_uncertain();
+        let is_sure = self.found.all && least.is_none() && !row.is_uncertain();
         row.begun = Some(Begun {
-            epoch: match has_all {
-                true => highest.next(),
-                false => self.found.epoch_after(highest),
-            },
+            epoch: self.found.epoch_after(highest),
             preferred,
             forced: chosen.zip(least).map(|(copy, least)| Forced {
                 copy,

@@ -16,9 +16,7 @@ use crate::tables::membership::{NodeRow, NodeState};
 use crate::tables::row::ShardRow;
 use crate::tables::state::Tables;
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::ids::{
-    CopyId, Epoch, LogPosition, NamespaceId, NodeId, Revision, ShardId, StoreId,
-};
+use understudy_proto::ids::{CopyId, Epoch, LogPosition, NodeId, Revision, ShardId, StoreId};
 
 /// Everything that answered.
 pub(super) struct Inventories<'a> {
@@ -33,10 +31,9 @@ pub(super) struct Inventories<'a> {
     pub(super) missing: BTreeSet<CopyId>,
     /// A process that runs knows the newest change of a row: none changed since in a way that it could hear of.
     pub(super) current: bool,
-    /// Everybody answered, and the tables were followed by somebody: nothing is anywhere else.
+    /// Everybody answered, and the tables were followed by somebody: nothing is anywhere else. Never with a folder from before another
+    /// recovery: only its managers knew what that one missed, and the missing stores may have been replaced since.
     pub(super) all: bool,
-    /// The namespaces that only the folder has, though an earlier recovery came after it.
-    pub(super) taken_back: BTreeSet<NamespaceId>,
     /// As in the surroundings of a row's change.
     pub(super) strict: bool,
     /// The number of this recovery, which no other has.
@@ -85,7 +82,6 @@ impl<'a> Inventories<'a> {
             newest,
             missing: BTreeSet::new(),
             all: false,
-            taken_back: BTreeSet::new(),
             strict: false,
             recovery: 0,
         }
@@ -95,12 +91,6 @@ impl<'a> Inventories<'a> {
     pub(super) fn were_recovered_since(&self, folder: &Tables) -> bool {
         let recovery = folder.version().recovery;
         self.newest.is_some_and(|(_, it)| it.recovery > recovery)
-    }
-
-    /// Whether nothing of that shard is anywhere else. A recovery that did not know it left no doubt in its row, and the stores that it
-    /// missed may have been replaced since.
-    pub(super) fn has_all_of(&self, row: &ShardRow) -> bool {
-        self.all && !self.taken_back.contains(&row.namespace)
     }
 
     /// Whether that store speaks for its node.
