@@ -6,12 +6,14 @@ use super::loss::Loss;
 use super::store::{Life, Store, View};
 use super::world::World;
 use understudy_proto::ids::ProcessId;
+use understudy_protocol::tables::NodeState;
 
 const UNHEARD_OF: &str = "limit: a store joined only with the lost managers";
 const LOST: &str = "limit: a store counts as lost";
 const EXCLUDED: &str = "limit: a store is at a site that the namespace excludes";
 const LOWERED: &str = "limit: those that run have not heard of a lower minimum";
 const REPLACED: &str = "limit: a machine runs that was replaced with the lost managers";
+const REMOVED: &str = "limit: a person removed a node for which no cut waited";
 const FORGOTTEN: &str = "limit: the tables have no row of a node";
 const UNSUSPECTED: &str = "limit: only stores that nobody knows are missing";
 
@@ -82,9 +84,16 @@ impl World {
         let was_lowered = lower.any(|(_, until)| *until > loss.remembered.known.version());
         let runs = |s: &usize| self.stores[*s].follows.is_some();
         let holders = self.holders(write);
+        let is_removed = |store: &&Store| {
+            let node = store.node.and_then(|node| self.tables().node(node));
+            node.is_some_and(|node| node.state == NodeState::Removed)
+        };
         let limit = match () {
             () if holders.iter().any(|it| self.speaks(loss, it)) => return,
             () if holders.iter().any(|it| it.is_unheard_of) => UNHEARD_OF,
+            () if !write.is_owed && !holders.is_empty() && holders.iter().all(is_removed) => {
+                REMOVED
+            }
             () if was_lowered && loss.answering.iter().any(runs) => LOWERED,
             () => return,
         };
