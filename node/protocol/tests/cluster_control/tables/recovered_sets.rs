@@ -12,7 +12,7 @@ fn leaves_the_set(harness: &mut TablesHarness, shard: ShardId, node: ProcessId) 
     harness.change(shard, op).unwrap();
 }
 
-fn set_minimum(harness: &mut TablesHarness, min: u32) {
+pub(super) fn set_minimum(harness: &mut TablesHarness, min: u32) {
     let change = NamespaceChange {
         min_in_sync: Some(min),
         ..NamespaceChange::default()

@@ -1,20 +1,11 @@
 //! Stores that do not speak for their nodes in a recovery of the managers, or that were given up, and what a recovery gives to whom.
 
+use super::recovered_sets::set_minimum;
 use super::recovery::{MANAGERS, NOW, create, holds, known, place, placed, recovered, runs};
 use super::{TablesHarness, registration};
 use understudy_proto::ids::*;
 use understudy_protocol::tables::recovery::*;
 use understudy_protocol::tables::*;
-
-fn set_minimum(harness: &mut TablesHarness, min: u32) {
-    let change = NamespaceChange {
-        min_in_sync: Some(min),
-        ..NamespaceChange::default()
-    };
-    let name = "main".to_string();
-    let command = Command::ChangeNamespace { name, change };
-    harness.run(command).unwrap();
-}
 
 /// Gives the new machine of that node.
 fn replace(harness: &mut TablesHarness, old: ProcessId) -> ProcessId {
