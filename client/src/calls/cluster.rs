@@ -352,17 +352,23 @@ impl Cluster {
         R: Future<Output = Result<Response<T>, Status>>,
     {
         let shared = self.session.shared();
+        let ask = |channel| ask(stub(channel));
+        // Most managers may be gone, and a machine that is gone does not say so.
+        let anyone_will_do = self.stale && matches!(kind, Idempotent::Read);
+        // Before the managers are looked for: one that is asked for them waits for its leader.
+        if anyone_will_do && shared.managers().is_empty() {
+            let call = Call::new(shared.seeds(), deadline, kind);
+            if let Some(answer) = any_server::first_answer(shared, &call, &ask).await {
+                return Ok(answer);
+            }
+        }
         let servers = managers::find(shared, deadline).await;
         let call = Call::new(servers, deadline, kind).of_managers();
         let call = match patient {
             true => call.patient(),
             false => call,
         };
-        let ask = |channel| ask(stub(channel));
-        // Most managers may be gone, and a machine that is gone does not say so.
-        if self.stale
-            && matches!(kind, Idempotent::Read)
-            && let Some(answer) = any_server::first_answer(shared, &call, &ask).await
+        if anyone_will_do && let Some(answer) = any_server::first_answer(shared, &call, &ask).await
         {
             return Ok(answer);
         }
