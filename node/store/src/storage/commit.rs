@@ -1,19 +1,19 @@
-//! From the protocol's batches to one RocksDB batch.
+//! From the protocol's batches to the changes of stored keys.
 
+use super::changes::Changes;
 use super::dedup_memtable::DedupFlush;
-use super::keys::{self, Family, KeyRange};
+use super::keys::{self, Family};
 use super::open::Database;
 use super::recent_objects;
 use super::writer::WriteFailure;
 use bytes::Bytes;
-use rocksdb::WriteBatch;
 use std::sync::atomic::Ordering::Relaxed;
-use understudy_proto::{RequestId, ShardId};
+use understudy_proto::ShardId;
 use understudy_protocol::dedup::DedupEntry;
 use understudy_protocol::features::Feature;
 use understudy_protocol::object::{Component, Object};
 use understudy_protocol::outcome::{OpResult, Outcome};
-use understudy_protocol::store::{Batch, Generation, Orphan, Staged, StoreChange, Stored};
+use understudy_protocol::store::{Batch, Orphan, Staged, StoreChange, Stored};
 
 /// About how many bytes a batch puts into a round; what it removes costs next to nothing.
 pub(super) fn weight(batch: &Batch) -> usize {
@@ -73,19 +73,18 @@ impl Database {
     pub(super) fn write_synced<'a>(
         &self,
         batches: impl Iterator<Item = &'a Batch> + Clone,
-        bytes: usize,
     ) -> Result<(), WriteFailure> {
-        let mut out = WriteBatch::with_capacity_bytes(bytes);
+        let count = batches.clone().map(|batch| batch.changes.len()).sum();
+        let mut out = Changes::with_capacity(count);
         let tells = self.feature_level().has(Feature::EntriesInLog);
         let dedup_flush = self.dedup_memtable.dedup_flush(batches.clone(), tells);
-        self.put_turn(&dedup_flush, &mut out);
-        let mut objects = Vec::new();
-        let mut drops = false;
+        put_dedup_flush(&dedup_flush, &mut out);
+        let (mut objects, mut drops) = (Vec::new(), false);
         for batch in batches.clone() {
             let entries = dedup_flush.writes_entries(batch.shard);
             for change in &batch.changes {
                 if entries || !matches!(change, StoreChange::PutDedup { .. }) {
-                    self.put_change(batch.shard, change, &mut objects, &mut out);
+                    put_change(batch.shard, change, &mut objects, &mut out);
                 }
                 drops |= matches!(
                     change,
@@ -110,22 +109,6 @@ impl Database {
         Ok(())
     }
 
-    /// What a round files, and the marks that it moves.
-    fn put_turn(&self, dedup_flush: &DedupFlush, out: &mut WriteBatch) {
-        for ((shard, generation), entries) in &dedup_flush.flushed {
-            for (id, entry) in entries {
-                self.put_entry(*shard, *generation, *id, entry.as_ref(), out);
-            }
-        }
-        for ((shard, generation), mark) in &dedup_flush.marks {
-            let key = keys::mark(*shard, *generation);
-            match mark {
-                Some(mark) => out.put_cf(self.family(Family::Meta), key, mark.0.to_be_bytes()),
-                None => out.delete_cf(self.family(Family::Meta), key),
-            }
-        }
-    }
-
     /// Whether copies were dropped since this was asked last, and their remains may leave the memory: not on a disk without room.
     pub(super) fn takes_dropped(&self) -> bool {
         self.dropped.load(Relaxed)
@@ -135,142 +118,99 @@ impl Database {
 
     /// Writes what the check at start repairs, durable when it returns. Only before there is a [`super::Writer`].
     pub fn repair(&self, batch: &Batch) -> Result<(), WriteFailure> {
-        self.write_synced(std::iter::once(batch), weight(batch))
+        self.write_synced(std::iter::once(batch))
     }
+}
 
-    /// `objects`: takes what is written of them.
-    fn put_change(
-        &self,
-        shard: ShardId,
-        change: &StoreChange,
-        objects: &mut Vec<recent_objects::Stored>,
-        out: &mut WriteBatch,
-    ) {
-        match change {
-            StoreChange::AppendRecord { generation, record } => out.put_cf(
-                self.family(Family::Log),
-                keys::record(shard, *generation, record.pair.version),
-                &record.bytes,
-            ),
-            StoreChange::PutObject {
-                generation,
-                key,
-                object,
-            } => {
-                let key = keys::object(shard, *generation, key);
-                let (key, value) = self.put_object(key, object.as_ref(), out);
-                objects.push((shard, key, value));
-            }
-            StoreChange::PutDedup {
-                generation,
-                id,
-                entry,
-            } => self.put_entry(shard, *generation, *id, entry.as_ref(), out),
-            StoreChange::PutMeta(meta) => {
-                out.put_cf(self.family(Family::Meta), keys::meta(shard), meta.encode());
-            }
-            StoreChange::MoveToOrphans {
-                generation,
-                record,
-                epoch_starts,
-            } => {
-                let version = record.pair.version;
-                let from = keys::record(shard, *generation, version);
-                out.delete_cf(self.family(Family::Log), from);
-                let to = keys::orphan(shard, record.pair);
-                let orphan = Orphan {
-                    record: record.clone(),
-                    epoch_starts: epoch_starts.clone(),
-                };
-                out.put_cf(self.family(Family::Orphans), to, orphan.encode());
-            }
-            StoreChange::RemoveRecord {
-                generation,
-                version,
-            } => {
-                let key = keys::record(shard, *generation, *version);
-                out.delete_cf(self.family(Family::Log), key);
-            }
-            StoreChange::DropOrphan { pair } => {
-                out.delete_cf(self.family(Family::Orphans), keys::orphan(shard, *pair));
-            }
-            StoreChange::TrimLog { generation, upto } => {
-                let mut range = keys::of_generation(shard, *generation);
-                range.to = keys::after(&keys::record(shard, *generation, *upto));
-                self.delete_range(Family::Log, &range, out);
-            }
-            StoreChange::DropGeneration { generation } => {
-                self.drop_generation(shard, *generation, out);
-            }
-            StoreChange::PutStaged { generation, item } => out.put_cf(
-                self.family(Family::Objects),
-                keys::object(shard, *generation, &item.key()),
-                item.value(),
-            ),
-            StoreChange::DropCopy => {
-                let range = keys::of_shard(shard);
-                for family in [Family::Objects, Family::Log, Family::Dedup] {
-                    self.delete_range(family, &range, out);
-                }
-                out.delete_cf(self.family(Family::Meta), keys::meta(shard));
-            }
-            StoreChange::DropPromise => {
-                out.delete_cf(self.family(Family::Meta), keys::meta(shard));
-            }
+/// The entries that a round flushes, and the marks that it moves.
+fn put_dedup_flush(dedup_flush: &DedupFlush, out: &mut Changes) {
+    for ((shard, generation), entries) in &dedup_flush.flushed {
+        for (id, entry) in entries {
+            let key = keys::dedup(*shard, *generation, *id);
+            out.set(Family::Dedup, &key, entry.as_ref().map(DedupEntry::encode));
         }
     }
+    for ((shard, generation), mark) in &dedup_flush.marks {
+        let mark = mark.map(|mark| Bytes::from_iter(mark.0.to_be_bytes()));
+        out.set(Family::Meta, &keys::mark(*shard, *generation), mark);
+    }
+}
 
-    /// What is written of the object, and where.
-    fn put_object(
-        &self,
-        key: Vec<u8>,
-        object: Option<&Object>,
-        out: &mut WriteBatch,
-    ) -> (Vec<u8>, Option<Bytes>) {
-        let value = object.map(Object::encode);
-        self.put_or_delete(Family::Objects, &key, value.as_deref(), out);
-        if value.is_none() {
-            let (from, to) = (key.clone(), keys::after(&key));
-            self.dead.note(Family::Objects, KeyRange { from, to });
+/// The families in which a generation has keys.
+const CONTENTS: [Family; 3] = [Family::Objects, Family::Log, Family::Dedup];
+
+/// `objects`: takes what is written of them.
+fn put_change(
+    shard: ShardId,
+    change: &StoreChange,
+    objects: &mut Vec<recent_objects::Stored>,
+    out: &mut Changes,
+) {
+    match change {
+        StoreChange::AppendRecord { generation, record } => {
+            let key = keys::record(shard, *generation, record.pair.version);
+            out.put(Family::Log, &key, record.bytes.clone());
         }
-        (key, value)
-    }
-
-    fn put_entry(
-        &self,
-        shard: ShardId,
-        generation: Generation,
-        id: RequestId,
-        entry: Option<&DedupEntry>,
-        out: &mut WriteBatch,
-    ) {
-        let key = keys::dedup(shard, generation, id);
-        let value = entry.map(DedupEntry::encode);
-        self.put_or_delete(Family::Dedup, &key, value.as_deref(), out);
-    }
-
-    fn drop_generation(&self, shard: ShardId, generation: Generation, out: &mut WriteBatch) {
-        let range = keys::of_generation(shard, generation);
-        for family in [Family::Objects, Family::Log, Family::Dedup] {
-            self.delete_range(family, &range, out);
+        StoreChange::PutObject {
+            generation,
+            key,
+            object,
+        } => {
+            let key = keys::object(shard, *generation, key);
+            let value = object.as_ref().map(Object::encode);
+            out.set(Family::Objects, &key, value.clone());
+            objects.push((shard, key, value));
         }
-    }
-
-    fn put_or_delete(
-        &self,
-        family: Family,
-        key: &[u8],
-        value: Option<&[u8]>,
-        out: &mut WriteBatch,
-    ) {
-        match value {
-            Some(value) => out.put_cf(self.family(family), key, value),
-            None => out.delete_cf(self.family(family), key),
+        StoreChange::PutDedup {
+            generation,
+            id,
+            entry,
+        } => {
+            let key = keys::dedup(shard, *generation, *id);
+            out.set(Family::Dedup, &key, entry.as_ref().map(DedupEntry::encode));
         }
-    }
-
-    fn delete_range(&self, family: Family, range: &KeyRange, out: &mut WriteBatch) {
-        out.delete_range_cf(self.family(family), &range.from, &range.to);
-        self.dead.note(family, range.clone());
+        StoreChange::PutMeta(meta) => out.put(Family::Meta, &keys::meta(shard), meta.encode()),
+        StoreChange::MoveToOrphans {
+            generation,
+            record,
+            epoch_starts,
+        } => {
+            let from = keys::record(shard, *generation, record.pair.version);
+            out.delete(Family::Log, &from);
+            let to = keys::orphan(shard, record.pair);
+            let orphan = Orphan {
+                record: record.clone(),
+                epoch_starts: epoch_starts.clone(),
+            };
+            out.put(Family::Orphans, &to, orphan.encode());
+        }
+        StoreChange::RemoveRecord {
+            generation,
+            version,
+        } => out.delete(Family::Log, &keys::record(shard, *generation, *version)),
+        StoreChange::DropOrphan { pair } => {
+            out.delete(Family::Orphans, &keys::orphan(shard, *pair));
+        }
+        StoreChange::TrimLog { generation, upto } => {
+            let mut range = keys::of_generation(shard, *generation);
+            range.to = keys::after(&keys::record(shard, *generation, *upto));
+            out.delete_range(Family::Log, range);
+        }
+        StoreChange::DropGeneration { generation } => {
+            for family in CONTENTS {
+                out.delete_range(family, keys::of_generation(shard, *generation));
+            }
+        }
+        StoreChange::PutStaged { generation, item } => {
+            let key = keys::object(shard, *generation, &item.key());
+            out.put(Family::Objects, &key, item.value());
+        }
+        StoreChange::DropCopy => {
+            for family in CONTENTS {
+                out.delete_range(family, keys::of_shard(shard));
+            }
+            out.delete(Family::Meta, &keys::meta(shard));
+        }
+        StoreChange::DropPromise => out.delete(Family::Meta, &keys::meta(shard)),
     }
 }

@@ -1,12 +1,13 @@
 //! How a batch of RocksDB becomes durable: in the store's journal, or below the feature level of that in RocksDB's own log.
 //!
-//! A frame of the journal holds the batch as RocksDB encodes it. After the frame's sync the batch goes into RocksDB's memory, together with
-//! the mark after the frame. RocksDB flushes all families at once or none (`tuning`), so its files are always the store as it was at the
-//! mark that they have. A start takes in the frames after it. *Never flush a single family*: its files would be ahead of the mark, or the
-//! mark ahead of the others.
+//! A frame of the journal holds the batch as RocksDB encodes it. After the frame's sync its changes are `deferred`, and go into RocksDB's
+//! memory with many others and the mark after them. RocksDB flushes all families at once or none (`tuning`), so its files have all that was
+//! written before the mark that they have. A start takes in the frames after it. *Never flush a single family*: the mark would be ahead of
+//! the others.
 //!
 //! The batch that raises the level is the last in RocksDB's log, and has the first mark.
 
+use super::changes::{Change, Changes};
 use super::keys::{self, Family, StoreKey};
 use super::open::{Database, OpenError, from_rocksdb, io_error, unfit};
 use super::writer::WriteFailure;
@@ -86,35 +87,48 @@ impl Database {
     }
 
     /// Durable and readable when it returns. An empty one is a probe. `level`: the store's, with this batch.
-    pub(super) fn sync(&self, out: WriteBatch, level: FeatureLevel) -> Result<(), WriteFailure> {
+    pub(super) fn sync(&self, out: Changes, level: FeatureLevel) -> Result<(), WriteFailure> {
         let mut durability = self.durability.lock();
         match &mut *durability {
             Durability::Unknown => unreachable!("nobody has a store before it is open"),
             Durability::Journal(journal, asked) => self.write_to_journal(out, journal, asked),
             Durability::Log(reached) if !level.has(Feature::Journal) => {
-                self.write_to_log(self.or_probe(out), reached)
+                self.write_to_log(&out, None, reached)
             }
             Durability::Log(reached) => {
                 let journal = Journal::create(&self.folder, self.journal_file_bytes);
                 let journal = journal.map_err(|e| journal_failure(&e))?;
-                self.write_to_log(self.with_mark(out, journal.mark()), reached)?;
+                self.write_to_log(&out, Some(journal.mark()), reached)?;
                 *durability = Durability::Journal(Box::new(journal), None);
                 Ok(())
             }
         }
     }
 
-    fn write_to_log(&self, out: WriteBatch, reached: &Reached) -> Result<(), WriteFailure> {
+    fn write_to_log(
+        &self,
+        changes: &Changes,
+        mark: Option<Mark>,
+        reached: &Reached,
+    ) -> Result<(), WriteFailure> {
+        let out = self.or_probe(self.with_mark(self.batch_of(changes), mark));
         let mut options = WriteOptions::default();
         options.set_sync(true);
         self.db.write_opt(out, &options).map_err(|e| failure(&e))?;
         reached.write(self.db.latest_sequence_number());
+        for (family, change) in changes.iter() {
+            match change {
+                Change::Key(_, Some(_)) => {}
+                Change::Key(key, None) => self.note_deleted(*family, key),
+                Change::Range(range) => self.dead.note(*family, (**range).clone()),
+            }
+        }
         Ok(())
     }
 
     fn write_to_journal(
         &self,
-        out: WriteBatch,
+        out: Changes,
         journal: &mut Journal,
         asked: &mut Option<Instant>,
     ) -> Result<(), WriteFailure> {
@@ -125,15 +139,13 @@ impl Database {
         };
         if out.is_empty() && !turned {
             journal.probe().map_err(|e| journal_failure(&e))?;
-            // It tells whether RocksDB takes writes.
-            let taken = self.write_to_memory(self.or_probe(out), None);
-            return taken.map_err(|e| failure(&e));
+            return self.probe_rocksdb();
         }
-        let mark = journal.write(out.data());
+        self.make_way()?;
+        let mark = journal.write(self.batch_of(&out).data());
         let mark = mark.map_err(|e| journal_failure(&e))?;
-        let taken = self.write_to_memory(out, Some(mark));
-        taken.map_err(|e| failure(&e))?;
         journal.advance(mark);
+        self.deferred.append(out, mark);
         if turned || is_full && asked.is_none_or(|at| at.elapsed() >= FLUSH_AGAIN) {
             *asked = Some(Instant::now());
             self.begin_flush();
@@ -141,23 +153,25 @@ impl Database {
         Ok(())
     }
 
-    fn write_to_memory(&self, out: WriteBatch, mark: Option<Mark>) -> Result<(), rocksdb::Error> {
-        let out = match mark {
-            Some(mark) => self.with_mark(out, mark),
-            None => out,
-        };
+    pub(super) fn write_to_memory(
+        &self,
+        out: WriteBatch,
+        mark: Option<Mark>,
+    ) -> Result<(), rocksdb::Error> {
         let mut options = WriteOptions::default();
         options.disable_wal(true);
-        self.db.write_opt(out, &options)
+        self.db.write_opt(self.with_mark(out, mark), &options)
     }
 
-    fn with_mark(&self, mut out: WriteBatch, mark: Mark) -> WriteBatch {
-        let key = keys::store(StoreKey::Journal);
-        out.put_cf(self.family(Family::Meta), key, mark.encode());
+    fn with_mark(&self, mut out: WriteBatch, mark: Option<Mark>) -> WriteBatch {
+        if let Some(mark) = mark {
+            let key = keys::store(StoreKey::Journal);
+            out.put_cf(self.family(Family::Meta), key, mark.encode());
+        }
         out
     }
 
-    fn or_probe(&self, mut out: WriteBatch) -> WriteBatch {
+    pub(super) fn or_probe(&self, mut out: WriteBatch) -> WriteBatch {
         if out.is_empty() {
             let probe = keys::store(StoreKey::Probe);
             out.put_cf(self.family(Family::Meta), probe, b"");
@@ -179,13 +193,7 @@ impl Database {
         self.stored_mark(ReadTier::Persisted).ok()??
     }
 
-    /// Begins to move what is in memory into tables, so that the logs of it can go.
-    pub(super) fn begin_flush(&self) {
-        if let Err(error) = self.flush(false) {
-            tracing::warn!(%error, "the store's memory cannot be flushed now");
-        }
-    }
-
+    /// Of what RocksDB has.
     pub(super) fn flush(&self, waits: bool) -> Result<(), rocksdb::Error> {
         let mut options = FlushOptions::default();
         options.set_wait(waits);
@@ -228,7 +236,7 @@ fn damaged(what: &str) -> OpenError {
 
 /// What a failed write means. A full disk gets room again; everything else is final for this process: after a failed sync
 /// nobody knows what the disk holds.
-fn failure(error: &rocksdb::Error) -> WriteFailure {
+pub(super) fn failure(error: &rocksdb::Error) -> WriteFailure {
     let text = error.to_string();
     let full = ["No space left", "Disk quota exceeded", "Space limit"];
     let reason = match error.kind() {

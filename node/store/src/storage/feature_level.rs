@@ -5,9 +5,10 @@
 //!
 //! docs/storage.md lists the formats.
 
+use super::changes::Changes;
 use super::keys::{self, Family, StoreKey};
 use super::open::{Database, OpenError};
-use rocksdb::WriteBatch;
+use bytes::Bytes;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use understudy_protocol::features::FeatureLevel;
 
@@ -35,11 +36,12 @@ impl Database {
     }
 
     /// Puts the level into the round, if it has risen.
-    pub(super) fn put_level(&self, out: &mut WriteBatch) -> Option<FeatureLevel> {
+    pub(super) fn put_level(&self, out: &mut Changes) -> Option<FeatureLevel> {
         let wanted = FeatureLevel(self.level.wanted.load(SeqCst));
         let risen = Some(wanted).filter(|wanted| *wanted > self.level.kept())?;
         let key = keys::store(StoreKey::Format);
-        out.put_cf(self.family(Family::Meta), key, risen.0.to_be_bytes());
+        let level = Bytes::copy_from_slice(&risen.0.to_be_bytes());
+        out.put(Family::Meta, &key, level);
         Some(risen)
     }
 

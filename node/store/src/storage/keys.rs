@@ -16,7 +16,7 @@ use understudy_proto::{ClientId, LogPosition, RequestId, Sequence, ShardId, Vers
 use understudy_protocol::store::Generation;
 
 /// A column family.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Family {
     Objects,
     Log,

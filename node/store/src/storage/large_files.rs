@@ -2,8 +2,7 @@
 
 use super::keys::{self, Family};
 use super::open::Database;
-use super::reader::{corrupt, read_object};
-use super::saved::Frozen;
+use super::reader::{Frozen, corrupt, read_object};
 use bytes::Bytes;
 use ring::digest::{SHA256, digest};
 use understudy_proto::ShardId;
@@ -24,7 +23,7 @@ impl Database {
         key: &[u8],
         hash: FileHash,
     ) -> Result<Option<LargeFile>, StoreError> {
-        let frozen = self.frozen(shard);
+        let frozen = self.frozen(shard, &[Family::Meta, Family::Objects]);
         let object = frozen.object(key)?;
         let components = object.iter().flat_map(|object| &object.components);
         let named = named_by(components.map(|component| (&component.name, &component.value)));
@@ -44,7 +43,9 @@ impl Database {
         hash: FileHash,
         number: u32,
     ) -> Result<Option<Bytes>, StoreError> {
-        let object = self.frozen(shard).object(&hash.part_key(number))?;
+        let object = self
+            .frozen(shard, &[Family::Meta, Family::Objects])
+            .object(&hash.part_key(number))?;
         let value = object.and_then(|object| object.components.into_iter().next());
         Ok(value.and_then(|component| match component.value {
             Value::Data(data) => Some(data),

@@ -4,8 +4,8 @@
 //! the repairs at start are written without it, before it is there.
 //!
 //! - `open` makes and opens a store, with the options in `tuning`; `keys` lists all that is stored.
-//! - What is written waits in `queue`, no faster than `pace` allows, and `commit` turns it into a batch of RocksDB, which
-//!   `durability` syncs. `progress` counts.
+//! - What is written waits in `queue`, no faster than `pace` allows, and `commit` turns it into `changes` of keys, which
+//!   `durability` syncs. `deferred` keeps them until RocksDB gets them in bulk. `progress` counts.
 //! - `reader` reads. `recent_objects` and `dedup_memtable` have what need not be read, or written, at once.
 //! - `saved` reads a copy as it is at one moment, for backups; `subscribed` and `large_files` what subscribers get of it.
 //! - `room` says who may still write on a full disk, `reclaim` makes room, and `damage` is about a store with an unreadable block.
@@ -19,9 +19,11 @@ pub mod room;
 pub mod writer;
 
 mod by_request;
+mod changes;
 mod commit;
 mod damage;
 mod dedup_memtable;
+mod deferred;
 mod durability;
 mod feature_level;
 mod large_files;

@@ -14,8 +14,10 @@
 //!
 //! A store is made beside and renamed, so that a folder without RocksDB's own files is damage and never a fresh store.
 
+use super::changes::Changes;
 use super::damage;
 use super::dedup_memtable::DedupMemtable;
+use super::deferred::Deferred;
 use super::durability::Durability;
 use super::feature_level::StoredLevel;
 use super::keys::{self, Family, StoreKey};
@@ -26,7 +28,7 @@ use super::tuning::{DEFAULT_FAMILY, Memory, db_options, families};
 use crate::wal::{self, Unfit};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use rocksdb::{Cache, DB, WriteBatch, WriteBufferManager, WriteOptions};
+use rocksdb::{Cache, DB, WriteBufferManager, WriteOptions};
 use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -66,6 +68,11 @@ pub(super) const MIB: usize = 1024 * 1024;
 /// Beside the memory for blocks, this part of it holds objects that were written lately.
 const HOT_PART: usize = 8;
 
+/// When writes of this part of the memtables' memory are deferred, RocksDB gets them. No more than it takes in well within a second: a
+/// round may have to wait for that, and so do the probes.
+const DEFERRED_PART: usize = 4;
+const DEFERRED_BYTES_MAX: usize = 16 * MIB;
+
 /// Of a log that is read again for its dedup entries, at once.
 const READ_AGAIN_BYTES: usize = MIB;
 
@@ -90,6 +97,7 @@ pub struct Database {
     /// As in [`Database::damage`].
     pub(super) damage: Option<String>,
     pub(super) level: StoredLevel,
+    pub(super) deferred: Deferred,
     pub(super) recent_objects: RecentObjects,
     pub(super) dedup_memtable: DedupMemtable,
     /// Released when the process ends, however it ends. Declared last: it is dropped after the store is closed.
@@ -180,11 +188,11 @@ impl Database {
     /// Marks a new store with its id. Files of another id were put here by somebody, from a backup or by a mount: what
     /// they promised is not what this id promised.
     pub fn belongs_to(&self, store: StoreId) -> Result<(), OpenError> {
-        let (meta, key) = (self.family(Family::Meta), keys::store(StoreKey::Id));
-        let found = self.db.get_cf(meta, key).map_err(|e| from_rocksdb(&e))?;
-        let Some(found) = found else {
-            let mut out = WriteBatch::default();
-            out.put_cf(meta, key, store.to_bytes());
+        let key = keys::store(StoreKey::Id);
+        let found = self.find(Family::Meta, &key);
+        let Some(found) = found.map_err(|e| from_rocksdb(&e))? else {
+            let mut out = Changes::default();
+            out.put(Family::Meta, &key, Bytes::from_iter(store.to_bytes()));
             let written = self.sync(out, self.level.kept());
             return written.map_err(|failure| match failure.reason {
                 Reason::StorageCorrupt => OpenError::Damaged(failure.message),
@@ -375,6 +383,7 @@ fn open_folder(folder: &Path, options: &Options, lock: &File) -> Result<Database
         durability: Mutex::new(Durability::Unknown),
         journal_file_bytes: options.write_buffer_bytes as u64 / 2,
         level: StoredLevel::default(),
+        deferred: Deferred::new(DEFERRED_BYTES_MAX.min(options.write_buffer_bytes / DEFERRED_PART)),
         recent_objects: RecentObjects::new(options.cache_bytes / HOT_PART),
         dedup_memtable: DedupMemtable::default(),
         folder: folder.to_path_buf(),

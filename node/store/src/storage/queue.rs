@@ -66,9 +66,8 @@ impl Drop for Turn<'_> {
 pub(super) enum Urgency {
     /// Nobody waits for it.
     Background,
+    /// The caller writes it if that is quick.
     Awaited,
-    /// The same, and the caller writes it if that is quick.
-    Here,
 }
 
 /// What the writer's thread is to do next.
@@ -138,11 +137,12 @@ impl Queue {
         origin
     }
 
-    /// Gives the bytes that wait, and the round that the caller is to write.
+    /// Gives the bytes that wait, and the round that the caller is to write, if it may.
     pub fn push(
         &self,
         batches: Vec<QueuedBatch>,
         urgency: Urgency,
+        may_write: bool,
     ) -> Result<(usize, Option<(Round, Turn<'_>)>), WriteFailure> {
         let mut inner = self.lock();
         if let State::Failed(failure) = &inner.state {
@@ -155,13 +155,13 @@ impl Queue {
             });
         }
         inner.bytes += batches.iter().map(|waiting| waiting.bytes).sum::<usize>();
-        if urgency != Urgency::Background {
+        if urgency == Urgency::Awaited {
             inner.came += batches.len();
         }
         inner.waiting.extend(batches);
         let bytes = inner.bytes;
-        let is_free = !inner.writing && inner.state == State::Writing;
-        if urgency == Urgency::Here && is_free && inner.pace.is_quick(bytes) {
+        let is_free = may_write && !inner.writing && inner.state == State::Writing;
+        if urgency == Urgency::Awaited && is_free && inner.pace.is_quick(bytes) {
             return Ok((bytes, Some((inner.take_round(), Turn(self)))));
         }
         self.wake(&inner);
@@ -418,7 +418,9 @@ mod tests {
             true => Urgency::Awaited,
             false => Urgency::Background,
         };
-        queue.push(vec![waiting], urgency).expect("it is open");
+        queue
+            .push(vec![waiting], urgency, false)
+            .expect("it is open");
     }
 
     fn round(queue: &Queue) -> usize {

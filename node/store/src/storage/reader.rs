@@ -1,14 +1,17 @@
 //! Reads of the store: what all of them do to find keys and to check values. Each kind of read has a file below.
 //!
-//! A read sees what is durable: RocksDB shows a batch only after its sync. Each page comes from one iterator and is thus
+//! A read sees what is durable: a round shows only after its sync. Each page is of one moment (`frozen`), and thus
 //! consistent in itself. Bytes that do not read back are `Corrupt` and name their key; nothing is skipped.
 
 mod dedup;
+mod frozen;
 mod scan;
 mod shards;
 mod sizes;
 mod stored;
 
+pub(super) use dedup::read_entry;
+pub(super) use frozen::{Frozen, Order, STATE};
 pub use scan::{ObjectRange, Scanned};
 pub use sizes::Sizes;
 
@@ -16,55 +19,38 @@ use super::keys::{self, Family, KeyRange, UnknownKey};
 use super::open::Database;
 use bytes::Bytes;
 use rocksdb::{DBRawIterator, ErrorKind, ReadOptions};
-use understudy_proto::{LogPosition, ShardId, Version};
+use understudy_proto::{ShardId, Version};
 use understudy_protocol::codec::Malformed;
 use understudy_protocol::object::Object;
 use understudy_protocol::record::EncodedRecord;
-use understudy_protocol::store::{Meta, Page, PageBudget, StoreError};
+use understudy_protocol::store::{Page, StoreError};
 
 impl Database {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        let found = self
-            .db
-            .get_pinned_cf(self.family(family), key)
-            .map_err(|e| read_error(family, key, &e))?;
+        let found = self.find(family, key);
+        found.map_err(|e| read_error(family, key, &e))
+    }
+
+    pub(super) fn find(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, rocksdb::Error> {
+        if let Some(found) = self.deferred.get(family, key) {
+            return Ok(found);
+        }
+        let found = self.db.get_pinned_cf(self.family(family), key)?;
         Ok(found.map(|value| Bytes::copy_from_slice(&value)))
     }
 
-    fn first_key(&self, family: Family, range: &KeyRange) -> Result<Option<Vec<u8>>, StoreError> {
-        let mut iterator = self.iterator(family, range, true);
-        iterator.seek_to_first();
-        Ok(current(&iterator, family)?.map(|(key, _)| key.to_vec()))
-    }
-
-    fn iterator(&self, family: Family, range: &KeyRange, fill: bool) -> DBRawIterator<'_> {
-        self.db
-            .raw_iterator_cf_opt(self.family(family), bounds(range, fill))
-    }
-
+    /// As [`Frozen::page`], of a range within the shard.
     fn page<T>(
         &self,
+        shard: ShardId,
         family: Family,
         range: &KeyRange,
         bytes_max: usize,
-        items_max: usize,
         read: impl FnMut(&[u8], &[u8]) -> Result<(usize, T), StoreError>,
     ) -> Result<Page<T>, StoreError> {
-        let iterator = self.iterator(family, range, false);
-        take_page(iterator, family, bytes_max, items_max, read)
+        let frozen = self.frozen(shard, &[family]);
+        frozen.page(family, range, bytes_max, usize::MAX, read)
     }
-}
-/// The pair of the last record, whose stored key this is: its epoch is the last that began at or before it.
-pub(super) fn end_of_log(meta: &Meta, key: &[u8]) -> Result<LogPosition, StoreError> {
-    let malformed = |what| corrupt(Family::Log, key, Malformed(what));
-    let version = keys::parse_record(key).map_err(|_| malformed("an unknown key"))?;
-    let starts = meta.live.epoch_starts.iter().rev();
-    let start = starts.copied().find(|start| start.version <= version);
-    let start = start.ok_or_else(|| malformed("a record before the first epoch"))?;
-    Ok(LogPosition {
-        epoch: start.epoch,
-        version,
-    })
 }
 
 /// `fill`: whether what is read may push other blocks out of the cache.
@@ -74,28 +60,6 @@ pub(super) fn bounds(range: &KeyRange, fill: bool) -> ReadOptions {
     options.set_iterate_upper_bound(range.to.clone());
     options.fill_cache(fill);
     options
-}
-
-/// Takes items while they fit; `read` gives an item and its bytes.
-fn take_page<T>(
-    mut iterator: DBRawIterator<'_>,
-    family: Family,
-    bytes_max: usize,
-    items_max: usize,
-    mut read: impl FnMut(&[u8], &[u8]) -> Result<(usize, T), StoreError>,
-) -> Result<Page<T>, StoreError> {
-    let mut budget = PageBudget::new(bytes_max);
-    let mut items = Vec::new();
-    iterator.seek_to_first();
-    while let Some((key, value)) = current(&iterator, family)? {
-        let (bytes, item) = read(key, value)?;
-        if !budget.takes(bytes) || items.len() == items_max {
-            return Ok(Page { items, done: false });
-        }
-        items.push(item);
-        iterator.next();
-    }
-    Ok(Page { items, done: true })
 }
 
 pub(super) fn read_object(

@@ -123,6 +123,8 @@ fn run(database: &Database, stopped: &Receiver<()>) {
 
 impl Database {
     fn reclaim(&self, stop: &dyn Fn() -> bool) -> Pass {
+        // Only RocksDB can flush, and knows what died. If it refuses this, it refuses the flush, too.
+        let _ = self.drain();
         let compacts = self.damage().is_none() && self.fits(self.compaction_bytes);
         let logs = self.logs_bytes();
         let dies = compacts && !self.dead.is_empty();

@@ -6,27 +6,16 @@
 
 use super::keys::{self, Family, KeyRange};
 use super::open::Database;
-use super::reader::{
-    bounds, check_record, corrupt, current, end_of_log, read_error, read_object, unknown,
-};
+use super::reader::{Frozen, check_record, corrupt, read_entry, read_object, unknown};
 use bytes::Bytes;
-use rocksdb::{DBRawIterator, Snapshot};
-use understudy_proto::{LogPosition, RequestId, ShardId, Version};
+use understudy_proto::{ShardId, Version};
 use understudy_protocol::codec::Malformed;
-use understudy_protocol::dedup::DedupEntry;
 use understudy_protocol::record::{EncodedRecord, Record};
 use understudy_protocol::saved::{LogEnd, OfShard, SavedHead, SavedPart};
-use understudy_protocol::store::{Contents, Generation, Meta, PageBudget, StoreError, Stored};
+use understudy_protocol::store::{Contents, Generation, Meta, StoreError, Stored};
 
 /// Takes a piece. False: nobody wants more.
 pub type Taker<'a> = &'a mut dyn FnMut(OfShard) -> bool;
-
-/// A copy at one moment.
-pub(super) struct Frozen<'a> {
-    database: &'a Database,
-    snapshot: Snapshot<'a>,
-    shard: ShardId,
-}
 
 impl Database {
     /// Gives a copy as it is now, in pieces of about so many bytes. All entries of the store are checked on the way. `since`: up to
@@ -38,15 +27,8 @@ impl Database {
         bytes_max: usize,
         take: Taker<'_>,
     ) -> Result<(), StoreError> {
-        self.frozen(shard).save(since, bytes_max, take)
-    }
-
-    pub(super) fn frozen(&self, shard: ShardId) -> Frozen<'_> {
-        Frozen {
-            database: self,
-            snapshot: self.db.snapshot(),
-            shard,
-        }
+        self.frozen(shard, &Family::ALL)
+            .save(since, bytes_max, take)
     }
 
     /// Gives the orphans of all shards.
@@ -70,10 +52,6 @@ impl Database {
 }
 
 impl Frozen<'_> {
-    pub(super) fn shard(&self) -> ShardId {
-        self.shard
-    }
-
     fn save(
         &self,
         since: Option<LogEnd>,
@@ -83,13 +61,13 @@ impl Frozen<'_> {
         let head = self.head(since)?;
         let whole = !head.continues;
         let generation = head.contents.generation;
-        let all = keys::of_generation(self.shard, generation);
+        let all = keys::of_generation(self.shard(), generation);
         let after = head.contents.base.version;
         let records = KeyRange {
-            from: keys::record(self.shard, generation, after.next()).to_vec(),
+            from: keys::record(self.shard(), generation, after.next()).to_vec(),
             to: all.to.clone(),
         };
-        let shard = self.shard;
+        let shard = self.shard();
         let mut give = |part| take((shard, part));
         let mut goes_on = give(SavedPart::Head(head));
         if whole {
@@ -144,31 +122,13 @@ impl Frozen<'_> {
                 base_checksum: base.checksum,
                 ..meta.live
             },
-            feature_level: self.database.feature_level(),
+            feature_level: self.database().feature_level(),
         })
-    }
-
-    pub(super) fn meta(&self) -> Result<Meta, StoreError> {
-        let at = keys::meta(self.shard);
-        match self.get(Family::Meta, &at)? {
-            Some(bytes) => Meta::decode(&bytes).map_err(|e| corrupt(Family::Meta, &at, e)),
-            None => Ok(Meta::empty()),
-        }
-    }
-
-    pub(super) fn end(&self, meta: &Meta) -> Result<LogPosition, StoreError> {
-        let log = keys::of_generation(self.shard, meta.live.generation);
-        let mut log = self.iterator(Family::Log, &log);
-        log.seek_to_last();
-        match current(&log, Family::Log)? {
-            Some((key, _)) => end_of_log(meta, key),
-            None => Ok(meta.live.base),
-        }
     }
 
     /// After which record only the log tells dedup entries; `None`: after none.
     fn mark(&self, generation: Generation) -> Result<Option<Version>, StoreError> {
-        let at = keys::mark(self.shard, generation);
+        let at = keys::mark(self.shard(), generation);
         let Some(mark) = self.get(Family::Meta, &at)? else {
             return Ok(None);
         };
@@ -187,11 +147,11 @@ impl Frozen<'_> {
             };
             return Ok((beginning, 0));
         }
-        let at = keys::record(self.shard, meta.live.generation, version);
+        let at = keys::record(self.shard(), meta.live.generation, version);
         let damaged = |why| corrupt(Family::Log, &at, why);
         let bytes = self.get(Family::Log, &at)?;
         let bytes = bytes.ok_or_else(|| damaged(Malformed("the record is missing")))?;
-        let encoded = check_record(self.shard, &at, version, bytes)?;
+        let encoded = check_record(self.shard(), &at, version, bytes)?;
         let (record, _) = Record::decode(&encoded.bytes).map_err(damaged)?;
         let place = LogEnd {
             position: encoded.pair,
@@ -199,53 +159,6 @@ impl Frozen<'_> {
         };
         Ok((place, record.time_ms))
     }
-
-    pub(super) fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        let found = self
-            .snapshot
-            .get_pinned_cf(self.database.family(family), key)
-            .map_err(|e| read_error(family, key, &e))?;
-        Ok(found.map(|value| Bytes::copy_from_slice(&value)))
-    }
-
-    fn iterator(&self, family: Family, range: &KeyRange) -> DBRawIterator<'_> {
-        self.snapshot
-            .raw_iterator_cf_opt(self.database.family(family), bounds(range, false))
-    }
-
-    /// Gives a range in pages. False: nobody wanted more.
-    pub(super) fn pages<T>(
-        &self,
-        family: Family,
-        range: &KeyRange,
-        bytes_max: usize,
-        read: impl Fn(&[u8], &[u8]) -> Result<(usize, T), StoreError>,
-        mut give: impl FnMut(Vec<T>) -> bool,
-    ) -> Result<bool, StoreError> {
-        let mut iterator = self.iterator(family, range);
-        let (mut budget, mut page) = (PageBudget::new(bytes_max), Vec::new());
-        iterator.seek_to_first();
-        while let Some((key, value)) = current(&iterator, family)? {
-            let (bytes, item) = read(key, value)?;
-            if !budget.takes(bytes) {
-                if !give(std::mem::take(&mut page)) {
-                    return Ok(false);
-                }
-                budget = PageBudget::new(bytes_max);
-                budget.takes(bytes);
-            }
-            page.push(item);
-            iterator.next();
-        }
-        Ok(page.is_empty() || give(page))
-    }
-}
-
-fn read_entry(key: &[u8], value: &[u8]) -> Result<(usize, (RequestId, DedupEntry)), StoreError> {
-    let id = keys::parse_dedup(key).map_err(|e| unknown(Family::Dedup, key, e))?;
-    let entry = DedupEntry::decode(Bytes::copy_from_slice(value))
-        .map_err(|e| corrupt(Family::Dedup, key, e))?;
-    Ok((24 + value.len(), (id, entry)))
 }
 
 pub(super) fn read_record(

@@ -4,8 +4,8 @@
 
 use super::keys::{self, Family};
 use super::open::Database;
-use super::reader::{corrupt, read_object};
-use super::saved::{Frozen, read_record};
+use super::reader::{Frozen, STATE, corrupt, read_object};
+use super::saved::read_record;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use understudy_proto::large_file::{APART_PREFIX, is_apart};
@@ -103,7 +103,7 @@ impl Database {
         after: LogPosition,
         bytes_max: usize,
     ) -> Result<Changed, StoreError> {
-        let frozen = self.frozen(shard);
+        let frozen = self.frozen(shard, STATE);
         let state = Committed::of(&frozen)?;
         let mut consent = Vec::new();
         let changes = match state.keys_after(after, usize::MAX, |_| true, Some(&mut consent))? {
@@ -127,7 +127,7 @@ impl Database {
         bytes_max: usize,
         take: &mut dyn FnMut(CatchUp) -> bool,
     ) -> Result<(), StoreError> {
-        let frozen = self.frozen(shard);
+        let frozen = self.frozen(shard, STATE);
         let state = Committed::of(&frozen)?;
         if has.is_some_and(|has| has.at > state.at) {
             take(CatchUp::Behind);
@@ -167,7 +167,7 @@ impl Database {
         shard: ShardId,
         known: &[LogPosition],
     ) -> Result<OpenUpdates, StoreError> {
-        let frozen = self.frozen(shard);
+        let frozen = self.frozen(shard, STATE);
         let state = Committed::of(&frozen)?;
         let updates = state.open(|update, object| {
             let opened = object.last.pair;
@@ -190,7 +190,7 @@ impl Database {
         shard: ShardId,
         ids: &[SubscriberId],
     ) -> Result<Vec<(SubscriberId, Subscriber)>, StoreError> {
-        let frozen = self.frozen(shard);
+        let frozen = self.frozen(shard, STATE);
         let state = Committed::of(&frozen)?;
         let mut known = Vec::new();
         for key in ids.iter().map(|id| subscriber_key(*id)) {

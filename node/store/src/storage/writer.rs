@@ -8,6 +8,7 @@
 //! nobody knows what the disk holds. Reads go on in both cases. A batch whose write failed may yet be found after a restart.
 
 use super::commit;
+use super::deferred::Drainer;
 use super::open::Database;
 use super::pace::Pace;
 use super::progress::Progress;
@@ -94,6 +95,8 @@ pub type Clock = Arc<dyn Fn() -> Instant + Send + Sync>;
 /// The one writer of a store. Dropping it writes what waits and ends its thread.
 pub struct Writer {
     shared: Arc<Shared>,
+    /// Dropped first: what it drains at its end is flushed when the other ends.
+    _drainer: Drainer,
     _reclaimer: Reclaimer,
     thread: Option<JoinHandle<()>>,
     panics: Panics,
@@ -154,6 +157,7 @@ impl Writer {
             })
             .expect("a process that cannot start a thread cannot work");
         Writer {
+            _drainer: Drainer::start(shared.database.clone(), &panics),
             _reclaimer: Reclaimer::start(shared.database.clone()),
             shared,
             thread: Some(thread),
@@ -200,15 +204,10 @@ impl Drop for Writer {
 }
 
 impl Submitter {
-    /// Hands batches over; each is reported by its number when it is durable. Returns at once. An error: the writer failed
-    /// before, the batches are not taken, and no later ones will be.
+    /// Hands batches over; each is reported by its number when it is durable. While the disk is quick this thread writes them, and they
+    /// are reported before it returns. An error: the writer failed before, the batches are not taken, and no later ones will be.
     pub fn submit(&self, batches: Vec<Batch>) -> Result<(), WriteFailure> {
         self.hand_over(batches, Urgency::Awaited)
-    }
-
-    /// The same, but while the disk is quick this thread writes them, and they are reported before it returns.
-    pub fn submit_or_write(&self, batches: Vec<Batch>) -> Result<(), WriteFailure> {
-        self.hand_over(batches, Urgency::Here)
     }
 
     /// The same for batches for which nobody waits: they go with the next ones that are waited for, or by themselves after some
@@ -224,7 +223,8 @@ impl Submitter {
             batch,
         };
         let batches: Vec<QueuedBatch> = batches.into_iter().map(waiting).collect();
-        let (queued, taken) = self.shared.queue.push(batches, urgency)?;
+        let may_write = !self.shared.database.must_drain();
+        let (queued, taken) = self.shared.queue.push(batches, urgency, may_write)?;
         self.shared.note_queued(queued as u64);
         if let Some((round, _turn)) = taken {
             self.shared.round_of_submitter(round);
@@ -426,7 +426,7 @@ impl Shared {
     fn write(&self, round: &Round) -> Result<(), WriteFailure> {
         let began = (self.clock)();
         let batches = round.batches.iter().map(|waiting| &waiting.batch);
-        match self.database.write_synced(batches, round.bytes) {
+        match self.database.write_synced(batches) {
             Ok(()) => self.progress.on_synced(began, (self.clock)()),
             Err(failure) => {
                 if failure.reason == Reason::StorageFull {

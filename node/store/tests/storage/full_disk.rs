@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use understudy_protocol::features::FeatureLevel;
-use understudy_protocol::store::{Room, StoreChange, Stored};
+use understudy_protocol::store::{StoreChange, Stored};
 use understudy_store::storage::{Database, Hook, Options, Stage, State};
 
 /// A file system of so many MiB in memory; unmounted when dropped.
@@ -210,11 +210,11 @@ fn what_is_dead_leaves_a_disk_that_is_full(level: FeatureLevel) {
         reserve_bytes: 16 << 20,
         ..small()
     };
-    let (database, node) = started(&disk.data(), &options, level);
+    let (_, node) = started(&disk.data(), &options, level);
     let (mut history, batches) = puts(SHARD, 1);
     node.submitter.submit(batches).unwrap();
     let mut number = 2;
-    while !matches!(database.room(), Room::Short { .. }) {
+    while node.writer.state() != State::Full {
         number += 1;
         assert!(number < 200, "the disk gets full");
         let changes = history.put(format!("large{number}"), noise(number));

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 use tempfile::TempDir;
@@ -92,9 +93,10 @@ pub fn submitter(writer: &Writer) -> (Submitter, Receiver<Report>) {
     (writer.submitter(Mailbox(sender)), reports)
 }
 
+/// By which no sync is quick: all rounds are for the writer's thread.
 pub fn clock() -> Clock {
-    let start = std::time::Instant::now();
-    Arc::new(move || Instant(1 + start.elapsed().as_micros() as u64))
+    let (start, ahead) = (std::time::Instant::now(), AtomicU64::new(1));
+    Arc::new(move || Instant(ahead.fetch_add(301, Relaxed) + start.elapsed().as_micros() as u64))
 }
 
 impl Node {

@@ -384,7 +384,7 @@ fn syncs_take(us: &Arc<AtomicU64>) -> Clock {
 fn writes_itself(node: &Node, batch: Batch) -> bool {
     let count = || node.writer.progress().rounds_of_submitters.load(Relaxed);
     let (before, shard, number) = (count(), batch.shard, batch.number);
-    node.submitter.submit_or_write(vec![batch]).unwrap();
+    node.submitter.submit(vec![batch]).unwrap();
     node.wait_persisted(shard, number);
     count() > before
 }
@@ -444,9 +444,8 @@ fn submitters_that_write_keep_the_order_with_each_other_and_the_writers_thread()
         for batch in batches {
             let number = batch.number;
             match (number + shard.0) % 4 {
-                0 => submitter.submit(vec![batch]),
                 1 => submitter.submit_in_background(vec![batch]),
-                _ => submitter.submit_or_write(vec![batch]),
+                _ => submitter.submit(vec![batch]),
             }
             .unwrap();
             // Two are under way at most.
@@ -477,7 +476,7 @@ fn a_submitter_waits_for_no_full_disk_and_its_failed_write_is_final() {
     let hook: Hook = Arc::new(move |stage| of_hook.pass(stage));
     let (database, node) = on_a_quick_disk(folder.path(), &us, hook);
     let mut batches = puts(SHARD, 2).1.into_iter().map(|batch| vec![batch]);
-    let mut next = || node.submitter.submit_or_write(batches.next().unwrap());
+    let mut next = || node.submitter.submit(batches.next().unwrap());
     gate.set(|g| g.failure = Some((Stage::Taken, failure(Reason::StorageFull))));
     next().unwrap();
     node.wait_for(&State::Full);
@@ -520,7 +519,7 @@ fn the_state_that_is_told_last_is_the_one_that_holds() {
     let _late = node.writer.submitter(Late);
     let (_other, reports) = submitter(&node.writer);
     *once.lock().unwrap() = Some(failure(Reason::StorageFull));
-    node.submitter.submit_or_write(puts(SHARD, 0).1).unwrap();
+    node.submitter.submit(puts(SHARD, 0).1).unwrap();
     node.wait_persisted(SHARD, 1);
     drop(node);
     let told = Vec::from_iter(reports.try_iter());

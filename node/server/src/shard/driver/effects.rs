@@ -120,7 +120,7 @@ impl Driver {
         if !self.batches.is_empty() {
             let batches = std::mem::take(&mut self.batches);
             let submitted = match std::mem::take(&mut self.awaited) {
-                true => self.submitter.submit_or_write(batches),
+                true => self.submitter.submit(batches),
                 false => self.submitter.submit_in_background(batches),
             };
             if let Err(failure) = submitted {

@@ -1,7 +1,7 @@
 //! Dedup entries in the order of their ids: those in memory, merged with those that are flushed.
 
-use super::{corrupt, current, unknown};
-use crate::storage::keys::{self, Family};
+use super::{Order, corrupt, unknown};
+use crate::storage::keys::{self, Family, KeyRange};
 use crate::storage::open::Database;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -21,17 +21,18 @@ impl Database {
         shard: ShardId,
         generation: Generation,
     ) -> Result<Option<ClientId>, StoreError> {
-        let range = keys::of_generation(shard, generation);
-        let mut iterator = self.iterator(Family::Dedup, &range, true);
-        iterator.seek_to_last();
-        let flushed = match current(&iterator, Family::Dedup)? {
-            None => None,
-            Some((key, _)) => {
-                Some(keys::parse_dedup(key).map_err(|e| unknown(Family::Dedup, key, e))?)
-            }
-        };
+        let flushed = self.last_flushed(shard, &keys::of_generation(shard, generation))?;
         let newest = flushed.max(self.dedup_memtable.last((shard, generation)));
         Ok(newest.map(|id| id.client))
+    }
+
+    pub(super) fn last_flushed(
+        &self,
+        shard: ShardId,
+        range: &KeyRange,
+    ) -> Result<Option<RequestId>, StoreError> {
+        let frozen = self.frozen(shard, &[Family::Dedup]);
+        frozen.first(Family::Dedup, range, Order::Falling, |key, _| read_id(key))
     }
 
     fn flushed_after(
@@ -49,19 +50,7 @@ impl Database {
         if let Some(id) = upto {
             range.to = keys::after(&keys::dedup(shard, generation, id));
         }
-        self.page(
-            Family::Dedup,
-            &range,
-            bytes_max,
-            usize::MAX,
-            |key, value| {
-                let id = keys::parse_dedup(key).map_err(|e| unknown(Family::Dedup, key, e))?;
-                let entry = DedupEntry::decode(Bytes::copy_from_slice(value))
-                    .map_err(|e| corrupt(Family::Dedup, key, e))?;
-                // The id's 24 bytes and the value, without shard and generation.
-                Ok((24 + value.len(), (id, entry)))
-            },
-        )
+        self.page(shard, Family::Dedup, &range, bytes_max, read_entry)
     }
 
     /// Dedup entries after an id and up to another one, from memory and from the family.
@@ -102,6 +91,7 @@ impl Database {
         }
     }
 }
+
 /// A page of both, up to an id; what is told takes the place of what is flushed.
 fn merged(
     flushed: Vec<(RequestId, DedupEntry)>,
@@ -126,4 +116,19 @@ fn merged(
     }
     let done = upto.is_none();
     Page { items, done }
+}
+
+fn read_id(key: &[u8]) -> Result<RequestId, StoreError> {
+    keys::parse_dedup(key).map_err(|e| unknown(Family::Dedup, key, e))
+}
+
+pub(in crate::storage) fn read_entry(
+    key: &[u8],
+    value: &[u8],
+) -> Result<(usize, (RequestId, DedupEntry)), StoreError> {
+    let id = read_id(key)?;
+    let entry = DedupEntry::decode(Bytes::copy_from_slice(value))
+        .map_err(|e| corrupt(Family::Dedup, key, e))?;
+    // The id's 24 bytes and the value, without shard and generation.
+    Ok((24 + value.len(), (id, entry)))
 }

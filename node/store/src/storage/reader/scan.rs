@@ -1,12 +1,12 @@
 //! Ranges of objects, for scans.
 
-use super::{bounds, corrupt, current, end_of_log, read_error, read_object, take_page};
+use super::{STATE, read_object};
 use crate::storage::keys::{self, Family, KeyRange};
 use crate::storage::open::Database;
 use bytes::Bytes;
 use understudy_proto::{LogPosition, ShardId};
 use understudy_protocol::object::Object;
-use understudy_protocol::store::{Generation, Meta, Page, StoreError};
+use understudy_protocol::store::{Generation, Page, StoreError};
 
 /// Which objects of a generation, in key order: those that begin with the prefix, from `start` on, before `end`.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -36,41 +36,22 @@ impl Database {
         objects_max: usize,
         bytes_max: usize,
     ) -> Result<Scanned, StoreError> {
-        let snapshot = self.db.snapshot();
-        let meta_key = keys::meta(shard);
-        let meta = snapshot
-            .get_pinned_cf(self.family(Family::Meta), meta_key)
-            .map_err(|e| read_error(Family::Meta, &meta_key, &e))?;
-        let meta = match meta {
-            Some(bytes) => Meta::decode(&Bytes::copy_from_slice(&bytes))
-                .map_err(|e| corrupt(Family::Meta, &meta_key, e))?,
-            None => Meta::empty(),
-        };
+        let frozen = self.frozen(shard, STATE);
+        let meta = frozen.meta()?;
         let generation = meta.live.generation;
         // in_sync: the objects hold the log up to the commit point.
         let position = match meta.live.applied {
             Some(applied) => applied,
-            None => {
-                let log = keys::of_generation(shard, generation);
-                let options = bounds(&log, false);
-                let mut log = snapshot.raw_iterator_cf_opt(self.family(Family::Log), options);
-                log.seek_to_last();
-                match current(&log, Family::Log)? {
-                    Some((key, _)) => end_of_log(&meta, key)?,
-                    None => meta.live.base,
-                }
-            }
+            None => frozen.end(&meta)?,
         };
         let mut page = Page {
             items: Vec::new(),
             done: true,
         };
         if let Some(within) = within(shard, generation, range, after) {
-            let options = bounds(&within, false);
-            let iterator = snapshot.raw_iterator_cf_opt(self.family(Family::Objects), options);
-            page = take_page(
-                iterator,
+            page = frozen.page(
                 Family::Objects,
+                &within,
                 bytes_max,
                 objects_max,
                 read_object,
@@ -83,6 +64,7 @@ impl Database {
         })
     }
 }
+
 /// The stored keys of a range after a key; `None`: there are none.
 pub(super) fn within(
     shard: ShardId,

@@ -1,8 +1,9 @@
 //! Which copies a store has, and what the replica of each needs to start.
 
-use super::{corrupt, current, decode_record, unknown};
+use super::{Order, bounds, corrupt, current, decode_record, unknown};
 use crate::storage::keys::{self, Family, KeyRange};
 use crate::storage::open::Database;
+use std::collections::BTreeSet;
 use understudy_proto::{ShardId, Version};
 use understudy_protocol::codec::Malformed;
 use understudy_protocol::record::EncodedRecord;
@@ -73,7 +74,7 @@ impl Database {
     /// Records without meta would be a copy whose promise was lost.
     fn without_meta(&self, shard: ShardId, orphans: u64) -> Result<Saved, StoreError> {
         for family in [Family::Objects, Family::Log, Family::Dedup] {
-            if self.first_key(family, &keys::of_shard(shard))?.is_some() {
+            if self.has_any(shard, family)? {
                 let missing = Malformed("missing beside data");
                 return Err(corrupt(Family::Meta, &keys::meta(shard), missing));
             }
@@ -86,53 +87,67 @@ impl Database {
         })
     }
 
+    fn has_any(&self, shard: ShardId, family: Family) -> Result<bool, StoreError> {
+        let frozen = self.frozen(shard, &[family]);
+        let first = frozen.first(family, &keys::of_shard(shard), Order::Rising, |_, _| Ok(()))?;
+        Ok(first.is_some())
+    }
+
     fn last_record(
         &self,
         shard: ShardId,
         generation: Generation,
     ) -> Result<Option<EncodedRecord>, StoreError> {
         let range = keys::of_generation(shard, generation);
-        let mut iterator = self.iterator(Family::Log, &range, true);
-        iterator.seek_to_last();
-        match current(&iterator, Family::Log)? {
-            None => Ok(None),
-            Some((key, value)) => decode_record(shard, key, value).map(Some),
-        }
+        let read = |key: &[u8], value: &[u8]| decode_record(shard, key, value);
+        let frozen = self.frozen(shard, &[Family::Log]);
+        frozen.first(Family::Log, &range, Order::Falling, read)
     }
 
     /// The shards of which anything is stored.
     pub fn shards(&self) -> Result<Vec<ShardId>, StoreError> {
-        let mut shards = Vec::new();
+        // First: what is drained meanwhile is then in RocksDB.
+        let changed = BTreeSet::from_iter(self.deferred.changed());
+        let mut shards = BTreeSet::new();
         for family in Family::ALL {
-            // What stands before the first shard is nobody's.
-            let mut from = keys::meta(keys::FIRST_SHARD).to_vec();
-            let end = keys::meta(keys::NO_SHARD).to_vec();
-            while let Some(key) = self.first_key(
-                family,
-                &KeyRange {
-                    from,
-                    to: end.clone(),
-                },
-            )? {
-                let shard = keys::shard_of(&key).map_err(|e| unknown(family, &key, e))?;
-                let shard = shard.expect("the range ends before NO_SHARD");
-                shards.push(shard);
-                from = keys::of_shard(shard).to;
+            let stored = self.shards_in_rocksdb(family)?.into_iter();
+            shards.extend(stored.filter(|shard| !changed.contains(&(*shard, family))));
+        }
+        for (shard, family) in changed {
+            let is_open = shard != keys::NO_SHARD && !shards.contains(&shard);
+            if is_open && self.has_any(shard, family)? {
+                shards.insert(shard);
             }
         }
-        shards.sort_unstable();
-        shards.dedup();
+        Ok(Vec::from_iter(shards))
+    }
+
+    fn shards_in_rocksdb(&self, family: Family) -> Result<Vec<ShardId>, StoreError> {
+        // What stands before the first shard is nobody's.
+        let all = KeyRange {
+            from: keys::meta(keys::FIRST_SHARD).to_vec(),
+            to: keys::meta(keys::NO_SHARD).to_vec(),
+        };
+        let (handle, options) = (self.family(family), bounds(&all, true));
+        let mut iterator = self.db.raw_iterator_cf_opt(handle, options);
+        iterator.seek_to_first();
+        let mut shards = Vec::new();
+        while let Some((key, _)) = current(&iterator, family)? {
+            let shard = keys::shard_of(key).map_err(|e| unknown(family, key, e))?;
+            let shard = shard.expect("the range ends before NO_SHARD");
+            shards.push(shard);
+            iterator.seek(keys::of_shard(shard).to);
+        }
         Ok(shards)
     }
 
     fn count_orphans(&self, shard: ShardId) -> Result<u64, StoreError> {
-        let mut iterator = self.iterator(Family::Orphans, &keys::of_shard(shard), true);
-        iterator.seek_to_first();
         let mut count = 0;
-        while current(&iterator, Family::Orphans)?.is_some() {
+        let frozen = self.frozen(shard, &[Family::Orphans]);
+        frozen.each(Family::Orphans, &keys::of_shard(shard), &mut |_, _| {
             count += 1;
-            iterator.next();
-        }
+            Ok(true)
+        })?;
         Ok(count)
     }
 }

@@ -38,7 +38,8 @@ impl Database {
             Family::Dedup => self.dedup_memtable.len() as u64,
             _ => 0,
         };
-        found.ok().flatten().unwrap_or(0) + dedup_memtable
+        let stored = found.ok().flatten().unwrap_or(0) + dedup_memtable;
+        stored.saturating_add_signed(self.deferred.keys(family))
     }
 
     /// Memory of the block cache, memtables included.

@@ -1,7 +1,7 @@
 //! What the protocol asks of a store: its `Stored`.
 
 use super::scan::{ObjectRange, within};
-use super::{check_record, corrupt, current, decode_record, read_object, unknown};
+use super::{check_record, corrupt, decode_record, read_object, unknown};
 use crate::storage::keys::{self, Family, KeyRange};
 use crate::storage::open::Database;
 use bytes::Bytes;
@@ -68,16 +68,8 @@ impl Stored for Database {
             from: at(Sequence::ZERO).to_vec(),
             to: keys::after(&at(Sequence(u64::MAX))),
         };
-        let mut iterator = self.iterator(Family::Dedup, &of_client, true);
-        iterator.seek_to_last();
-        let flushed = match current(&iterator, Family::Dedup)? {
-            None => Sequence::ZERO,
-            Some((key, _)) => {
-                let id = keys::parse_dedup(key).map_err(|e| unknown(Family::Dedup, key, e))?;
-                id.sequence
-            }
-        };
-        Ok(told.unwrap_or_default().max(flushed))
+        let flushed = self.last_flushed(shard, &of_client)?.map(|id| id.sequence);
+        Ok(told.max(flushed).unwrap_or_default())
     }
 
     fn record(
@@ -103,7 +95,7 @@ impl Stored for Database {
         let mut range = keys::of_generation(shard, generation);
         range.from = keys::record(shard, generation, from).to_vec();
         let mut expected = None;
-        let page = self.page(Family::Log, &range, bytes_max, usize::MAX, |key, value| {
+        let page = self.page(shard, Family::Log, &range, bytes_max, |key, value| {
             let record = decode_record(shard, key, value)?;
             let version = record.pair.version;
             if expected.is_some_and(|expected| expected != version) {
@@ -128,7 +120,7 @@ impl Stored for Database {
     ) -> Result<Page<(Bytes, Object)>, StoreError> {
         let all = ObjectRange::default();
         match within(shard, generation, &all, after) {
-            Some(within) => self.page(Family::Objects, &within, bytes_max, usize::MAX, read_object),
+            Some(within) => self.page(shard, Family::Objects, &within, bytes_max, read_object),
             None => Ok(Page {
                 items: Vec::new(),
                 done: true,
@@ -193,18 +185,12 @@ impl Stored for Database {
         if let Some(key) = after {
             range.from = keys::after(&keys::object(shard, generation, key));
         }
-        self.page(
-            Family::Objects,
-            &range,
-            bytes_max,
-            usize::MAX,
-            |key, value| {
-                let name = keys::parse_object(key).map_err(|e| unknown(Family::Objects, key, e))?;
-                let item = Staged::decode(name, &Bytes::copy_from_slice(value))
-                    .map_err(|e| corrupt(Family::Objects, key, e))?;
-                Ok((name.len() + value.len(), item))
-            },
-        )
+        self.page(shard, Family::Objects, &range, bytes_max, |key, value| {
+            let name = keys::parse_object(key).map_err(|e| unknown(Family::Objects, key, e))?;
+            let item = Staged::decode(name, &Bytes::copy_from_slice(value))
+                .map_err(|e| corrupt(Family::Objects, key, e))?;
+            Ok((name.len() + value.len(), item))
+        })
     }
 }
 
@@ -220,17 +206,11 @@ impl Database {
         if let Some(pair) = after {
             range.from = keys::after(&keys::orphan(shard, pair));
         }
-        self.page(
-            Family::Orphans,
-            &range,
-            bytes_max,
-            usize::MAX,
-            |key, value| {
-                let pair = keys::parse_orphan(key).map_err(|e| unknown(Family::Orphans, key, e))?;
-                let orphan = Orphan::decode(shard, pair, &Bytes::copy_from_slice(value))
-                    .map_err(|e| corrupt(Family::Orphans, key, e))?;
-                Ok((value.len(), orphan))
-            },
-        )
+        self.page(shard, Family::Orphans, &range, bytes_max, |key, value| {
+            let pair = keys::parse_orphan(key).map_err(|e| unknown(Family::Orphans, key, e))?;
+            let orphan = Orphan::decode(shard, pair, &Bytes::copy_from_slice(value))
+                .map_err(|e| corrupt(Family::Orphans, key, e))?;
+            Ok((value.len(), orphan))
+        })
     }
 }

@@ -1,0 +1,239 @@
+//! Hands what is deferred to RocksDB, sorted and without its log, on a thread of its own.
+//!
+//! While RocksDB refuses that, the journal takes no rounds either: on a full disk they wait, and any other failure ends the writer.
+
+use super::Sorted;
+use super::layer::Layer;
+use crate::panics::Panics;
+use crate::storage::durability::failure;
+use crate::storage::keys::{self, Family, KeyRange};
+use crate::storage::open::Database;
+use crate::storage::writer::WriteFailure;
+use parking_lot::{Condvar, Mutex};
+use rocksdb::WriteBatch;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+use understudy_protocol::store::Room;
+
+/// How often the thread looks whether RocksDB takes writes, and how often once it has refused.
+const LOOK: Duration = Duration::from_secs(1);
+const LOOK_AGAIN: Duration = Duration::from_millis(100);
+/// RocksDB gets so much at once, which stays in the processor's cache.
+const BATCH_BYTES: usize = 64 * 1024;
+
+#[derive(Debug, Default)]
+pub(super) struct Drain {
+    /// Held by whoever writes to RocksDB.
+    writing: Mutex<()>,
+    /// What RocksDB said to the last write for a layer that is still here.
+    refusal: Mutex<Option<WriteFailure>>,
+    wanted: Mutex<Wanted>,
+    asked: Condvar,
+}
+
+/// Of the thread.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) struct Wanted {
+    pub drain: bool,
+    /// After it has drained.
+    flush: bool,
+    stop: bool,
+}
+
+impl Drain {
+    pub fn ask(&self, ask: impl FnOnce(&mut Wanted)) {
+        ask(&mut self.wanted.lock());
+        self.asked.notify_one();
+    }
+
+    fn wait(&self, patience: Duration) -> Wanted {
+        let mut wanted = self.wanted.lock();
+        if *wanted == Wanted::default() {
+            self.asked.wait_for(&mut wanted, patience);
+        }
+        std::mem::take(&mut wanted)
+    }
+
+    fn refusal(&self) -> Result<(), WriteFailure> {
+        self.refusal.lock().clone().map_or(Ok(()), Err)
+    }
+}
+
+/// The thread. Dropping it drains what is left, so that the next start has little to take in.
+#[derive(Debug)]
+pub(in crate::storage) struct Drainer {
+    database: Arc<Database>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Drainer {
+    pub fn start(database: Arc<Database>, panics: &Panics) -> Drainer {
+        let (of_thread, watched) = (database.clone(), panics.watch());
+        let thread = std::thread::Builder::new()
+            .name("drainer".into())
+            .spawn(move || {
+                let _watched = watched;
+                run(&of_thread);
+            })
+            .expect("a process that cannot start a thread cannot work");
+        Drainer {
+            database,
+            thread: Some(thread),
+        }
+    }
+}
+
+impl Drop for Drainer {
+    fn drop(&mut self) {
+        let drain = &self.database.deferred.drain;
+        drain.ask(|wanted| wanted.stop = true);
+        if let Some(thread) = self.thread.take() {
+            // A panic there was already told by its own message.
+            let _ = thread.join();
+        }
+    }
+}
+
+fn run(database: &Database) {
+    let drain = &database.deferred.drain;
+    let mut flush = false;
+    loop {
+        let is_refused = drain.refusal().is_err();
+        let wanted = drain.wait(if is_refused { LOOK_AGAIN } else { LOOK });
+        flush |= wanted.flush;
+        let drains = is_refused || wanted != Wanted::default();
+        // The next round is told of a refusal.
+        let drained = database.write_deferred(drains).is_ok() && drains;
+        if wanted.stop {
+            return;
+        }
+        if drained && std::mem::take(&mut flush) {
+            database.begin_flush_of_rocksdb();
+        }
+    }
+}
+
+impl Database {
+    /// When it returns, RocksDB has all that was durable when it was called.
+    pub(in crate::storage) fn drain(&self) -> Result<(), WriteFailure> {
+        self.write_deferred(true)
+    }
+
+    /// Begins to move what is in memory into tables, so that the logs of it can go.
+    pub(in crate::storage) fn begin_flush(&self) {
+        match self.deferred.is_empty() {
+            true => self.begin_flush_of_rocksdb(),
+            false => self.deferred.drain.ask(|wanted| wanted.flush = true),
+        }
+    }
+
+    fn begin_flush_of_rocksdb(&self) {
+        if let Err(error) = self.flush(false) {
+            tracing::warn!(%error, "the store's memory cannot be flushed now");
+        }
+    }
+
+    /// Whether the next round has to wait for a drain. What is deferred will take room, which only counts once RocksDB has it.
+    pub(in crate::storage) fn must_drain(&self) -> bool {
+        self.deferred.is_overfull() || self.gauge.left() != Room::Enough
+    }
+
+    /// Before a round goes into the journal. An error: it may not.
+    pub(in crate::storage) fn make_way(&self) -> Result<(), WriteFailure> {
+        self.deferred.drain.refusal()?;
+        match self.must_drain() {
+            true => self.drain(),
+            false => Ok(()),
+        }
+    }
+
+    /// Whether RocksDB takes writes. It does not wait for a drain, which will tell the same.
+    pub(in crate::storage) fn probe_rocksdb(&self) -> Result<(), WriteFailure> {
+        match self.deferred.drain.writing.try_lock() {
+            Some(_writing) => self.write_probe(),
+            None => Ok(()),
+        }
+    }
+
+    fn write_probe(&self) -> Result<(), WriteFailure> {
+        let taken = self.write_to_memory(self.or_probe(WriteBatch::default()), None);
+        taken.map_err(|error| failure(&error))
+    }
+
+    /// Not `drains`: only a probe is written.
+    fn write_deferred(&self, drains: bool) -> Result<(), WriteFailure> {
+        let drain = &self.deferred.drain;
+        let _writing = drain.writing.lock();
+        // As it is in a store without a journal, where RocksDB must get nothing that is not in its log.
+        if self.deferred.is_empty() {
+            return Ok(());
+        }
+        // First, so that no large batch is made in vain.
+        let mut taken = self.write_probe();
+        if drains {
+            taken = taken.and_then(|()| self.write_layers());
+        }
+        *drain.refusal.lock() = taken.clone().err();
+        taken
+    }
+
+    fn write_layers(&self) -> Result<(), WriteFailure> {
+        while let Some((old, was_young)) = self.deferred.next_to_drain() {
+            self.write_layer(&old).map_err(|error| failure(&error))?;
+            self.deferred.is_drained();
+            if was_young {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn write_layer(&self, layer: &Layer) -> Result<(), rocksdb::Error> {
+        let mut out = new_batch();
+        for (shard, family) in layer.tables() {
+            if let Some(sorted) = layer.sorted(shard, family) {
+                self.write_table(family, &sorted, &mut out)?;
+            }
+        }
+        self.write_to_memory(out, layer.mark)
+    }
+
+    /// Leaves the rest in `out`.
+    fn write_table(
+        &self,
+        family: Family,
+        sorted: &Sorted,
+        out: &mut WriteBatch,
+    ) -> Result<(), rocksdb::Error> {
+        let handle = self.family(family);
+        for range in sorted.deleted() {
+            out.delete_range_cf(handle, &range.from, &range.to);
+            self.dead.note(family, range.clone());
+        }
+        for (key, value) in sorted.entries() {
+            match value {
+                Some(value) => out.put_cf(handle, key, value),
+                None => {
+                    out.delete_cf(handle, key);
+                    self.note_deleted(family, key);
+                }
+            }
+            if out.size_in_bytes() >= BATCH_BYTES {
+                self.write_to_memory(std::mem::replace(out, new_batch()), None)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(in crate::storage) fn note_deleted(&self, family: Family, key: &[u8]) {
+        if family == Family::Objects {
+            let (from, to) = (key.to_vec(), keys::after(key));
+            self.dead.note(family, KeyRange { from, to });
+        }
+    }
+}
+
+fn new_batch() -> WriteBatch {
+    WriteBatch::with_capacity_bytes(BATCH_BYTES + BATCH_BYTES / 8)
+}
