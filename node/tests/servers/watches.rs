@@ -2,10 +2,11 @@
 
 use crate::nodes::run;
 use futures::future::try_join_all;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Streaming;
-use understudy_client::{Client, LogPosition, Settings, v1};
+use understudy_client::{Client, LogPosition, Namespace, Settings, v1};
 use understudy_ports::wire::to_log_position;
 use understudy_proto::v1::objects_client::ObjectsClient;
 use understudy_proto::v1::watch_response::Kind;
@@ -61,7 +62,7 @@ async fn a_watch_is_led_past_what_others_write_and_hears_what_concerns_it() {
     .await;
 }
 
-async fn watch_at_all(servers: &[String; 4]) {
+async fn namespace(servers: &[String; 4], shards: u32) -> Namespace {
     let settings = Settings {
         deadline: PATIENCE,
         ..Settings::default()
@@ -71,13 +72,17 @@ async fn watch_at_all(servers: &[String; 4]) {
         .unwrap();
     let policy = v1::NamespacePolicy {
         copies: 2,
-        shards: 1,
+        shards,
         ..v1::NamespacePolicy::default()
     };
     let cluster = client.cluster();
     let created = cluster.create_namespace(NAMESPACE, policy, true);
     created.await.unwrap();
-    let objects = client.namespace(NAMESPACE);
+    client.namespace(NAMESPACE)
+}
+
+async fn watch_at_all(servers: &[String; 4]) {
+    let objects = namespace(servers, 1).await;
     objects.put("mine/0", "before").await.unwrap();
     let mut watches = Vec::new();
     for node in &servers[1..] {
@@ -98,4 +103,43 @@ async fn watch_at_all(servers: &[String; 4]) {
             assert_eq!(keys, [key.as_bytes()]);
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_hears_of_all_shards_at_once_and_never_of_a_place_before_a_change_it_has() {
+    let folder = tempfile::tempdir().unwrap();
+    run(folder.path(), async |servers, _| {
+        let objects = namespace(servers, 4).await;
+        let mut watch = Watch::begin(&servers[1]).await.0;
+        let writing = async {
+            for number in 0.. {
+                objects.put(format!("mine/{number}"), "v").await.unwrap();
+            }
+        };
+        let watching = async {
+            let (mut known, mut changed, mut whole) = (HashMap::new(), HashSet::new(), 0);
+            while whole < 2 || changed.len() < 4 {
+                let told = match watch.message().await.unwrap().unwrap().kind.unwrap() {
+                    Kind::Gap(gap) => panic!("nothing is missing: {gap:?}"),
+                    Kind::Change(change) => {
+                        changed.insert(change.shard);
+                        let before = known.insert(change.shard, to_log_position(change.pair));
+                        assert!(before < Some(to_log_position(change.pair)), "it was passed");
+                        continue;
+                    }
+                    Kind::Progress(progress) => progress.positions,
+                };
+                whole += usize::from(told.len() == 4);
+                for (shard, at) in told {
+                    let at = to_log_position(Some(at));
+                    assert!(known.insert(shard, at) <= Some(at), "it goes back");
+                }
+            }
+        };
+        tokio::select! {
+            () = writing => unreachable!(),
+            watched = timeout(PATIENCE, watching) => watched.expect("it hears of all shards"),
+        }
+    })
+    .await;
 }

@@ -14,6 +14,10 @@ use understudy_proto::{LogPosition, ShardId};
 
 /// Records whose keys are remembered, for those who come when they have read what was there before.
 const RECENT: usize = 256;
+/// For every so many who wait, each waits once more as long, up to a limit: to tell them all how far the scout is would cost more
+/// than the writes.
+const CROWD: usize = 100;
+const TIMES_MAX: usize = 10;
 /// A scout that nobody needed for so long ends.
 const UNUSED: Duration = Duration::from_secs(10);
 
@@ -71,8 +75,8 @@ impl Scouts {
 }
 
 impl Scout {
-    /// Waits until a record after that place touches such a key, or so long. Gives the place up to which there is none; `None`: nobody
-    /// looks there any more.
+    /// Waits until a record after that place touches such a key, or so long, and longer in a crowd. Gives the place up to which there is
+    /// none; `None`: nobody looks there any more.
     pub async fn until_touched(
         &self,
         at: LogPosition,
@@ -80,11 +84,12 @@ impl Scout {
         limit: Duration,
     ) -> Option<LogPosition> {
         let (wake, mut woken) = oneshot::channel();
-        self.0.lock().wait(Waiting {
-            at,
-            prefix: prefix.clone(),
-            wake,
-        });
+        let limit = {
+            let mut seen = self.0.lock();
+            let prefix = prefix.clone();
+            seen.wait(Waiting { at, prefix, wake });
+            seen.patience(limit)
+        };
         match timeout(limit, &mut woken).await {
             Ok(heard) => heard.ok(),
             Err(_) => Some(self.0.lock().leave(at, &mut woken)),
@@ -123,6 +128,10 @@ impl Seen {
             self.used = Instant::now();
         }
         self.used.elapsed() < UNUSED
+    }
+
+    fn patience(&self, alone: Duration) -> Duration {
+        alone * (self.waiting.len() / CROWD).clamp(1, TIMES_MAX) as u32
     }
 
     /// Wakes it at once when it has to read on.
@@ -233,6 +242,16 @@ mod tests {
         // It waited for long enough, and reads nothing of all that.
         let at = LogPosition::new(1, 5);
         assert_eq!(seen.leave(at, &mut orders), LogPosition::new(1, 8));
+    }
+
+    #[test]
+    fn a_crowd_is_told_less_often_how_far_the_scout_is() {
+        let mut seen = Seen::from(LogPosition::new(1, 5));
+        let mut crowd = Vec::new();
+        for (waiting, seconds) in [(1, 1), (199, 1), (500, 5), (5_000, 10)] {
+            crowd.resize_with(waiting, || wait(&mut seen, (1, 5), "a"));
+            assert_eq!(seen.patience(Duration::from_secs(1)).as_secs(), seconds);
+        }
     }
 
     #[test]

@@ -1,16 +1,16 @@
 //! `Objects.Watch`: the changes of keys with a prefix, over all shards of a namespace, from a position of each.
 //!
 //! One task for each shard reads the log at its primary, here or through the primary's `RequestLog.Follow`; all send into
-//! one stream. What is no longer kept is an explicit gap, after which the watch goes on.
+//! one stream. What is no longer kept is an explicit gap, after which the watch goes on. One more task tells how far all of them are.
 
 use crate::data_node::node::{Node, request_log_client};
 use crate::data_node::services::request_log::{RecordReader, until_touched};
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use understudy_ports::channels::Apart;
@@ -23,10 +23,12 @@ use understudy_proto::{LogPosition, NodeId, ShardId, Version, v1};
 
 pub type WatchOut = Pin<Box<dyn futures::Stream<Item = Result<v1::WatchResponse, Status>> + Send>>;
 type Out = mpsc::Sender<Result<v1::WatchResponse, Status>>;
+/// By the index of each shard that is being read: up to where its changes were sent.
+type Positions = Arc<Mutex<HashMap<u32, v1::Pair>>>;
 
 /// Before a shard without a primary is asked again.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How often a shard tells how far it was looked through.
+/// How often a watch tells how far its shards were looked through.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
 struct ShardWatch {
@@ -39,8 +41,7 @@ struct ShardWatch {
     after: Option<LogPosition>,
     /// The watcher is to be told that changes are missing, together with the place where it goes on.
     gap: bool,
-    /// When it was last told how far the shard was looked through.
-    told: Instant,
+    positions: Positions,
     out: Out,
     /// The watch's connections to other nodes.
     apart: Apart,
@@ -50,7 +51,7 @@ pub(super) fn start(node: Arc<Node>, asked: v1::WatchRequest) -> Result<WatchOut
     wire::check_prefix("prefix", &asked.prefix)?;
     let namespace = node.namespace(&asked.namespace)?;
     let (out, stream) = mpsc::channel(16);
-    let apart = node.channels.apart();
+    let (apart, positions) = (node.channels.apart(), Positions::default());
     for index in 0..namespace.shards {
         let Some(shard) = namespace.shard(index) else {
             continue;
@@ -66,13 +67,36 @@ pub(super) fn start(node: Arc<Node>, asked: v1::WatchRequest) -> Result<WatchOut
                 .get(&index)
                 .map(|pair| wire::to_log_position(Some(*pair))),
             gap: false,
-            told: Instant::now(),
+            positions: positions.clone(),
             out: out.clone(),
             apart: apart.clone(),
         };
         tokio::spawn(watch.run());
     }
+    tokio::spawn(tell_progress(positions, out.downgrade()));
     Ok(Box::pin(ReceiverStream::new(stream)))
+}
+
+/// Until the watcher goes, or all shards have ended.
+async fn tell_progress(
+    positions: Positions,
+    out: mpsc::WeakSender<Result<v1::WatchResponse, Status>>,
+) -> Option<()> {
+    loop {
+        tokio::time::sleep(PROGRESS_EVERY).await;
+        let out = out.upgrade()?;
+        let place = out.reserve().await.ok()?;
+        // Sent under the lock: no position may come after a change or a gap that lies beyond it.
+        let positions = positions.lock();
+        if !positions.is_empty() {
+            let kind = Some(progress(positions.clone()));
+            place.send(Ok(v1::WatchResponse { kind }));
+        }
+    }
+}
+
+fn progress(positions: HashMap<u32, v1::Pair>) -> Kind {
+    Kind::Progress(Progress { positions })
 }
 
 impl ShardWatch {
@@ -82,6 +106,7 @@ impl ShardWatch {
                 Some(primary) => self.there(primary).await,
                 None => self.here().await,
             };
+            self.positions.lock().remove(&self.index);
             let Err(failure) = ended else { return };
             if let Err(gone) = self.check_shard() {
                 let _ = self.out.send(Err(gone.into())).await;
@@ -123,7 +148,8 @@ impl ShardWatch {
             self.gap = false;
         }
         // The watcher learns at once where it stands in every shard.
-        self.progress().await?;
+        let position = (self.index, wire::log_position(after));
+        self.send(progress([position].into())).await?;
         Some(after)
     }
 
@@ -150,13 +176,14 @@ impl ShardWatch {
                     return Ok(());
                 }
             }
-            if self.progress_when_due().await.is_none() {
-                return Ok(());
-            }
             if empty {
-                until_touched(&mut reader, &self.prefix).await?;
+                tokio::select! {
+                    touched = until_touched(&mut reader, &self.prefix) => touched?,
+                    () = self.out.closed() => return Ok(()),
+                }
                 self.after = reader.last().or(self.after);
             }
+            self.note_position();
         }
     }
 
@@ -198,12 +225,6 @@ impl ShardWatch {
         loop {
             let message = tokio::select! {
                 message = stream.message() => message.map_err(broken)?,
-                () = tokio::time::sleep_until(self.told + PROGRESS_EVERY) => {
-                    if self.progress().await.is_none() {
-                        return Ok(());
-                    }
-                    continue;
-                }
                 () = self.out.closed() => return Ok(()),
             };
             let Some(response) = message else {
@@ -222,6 +243,7 @@ impl ShardWatch {
                     .through
                     .map(|pair| wire::to_log_position(Some(pair)));
             }
+            self.note_position();
         }
     }
 
@@ -246,27 +268,22 @@ impl ShardWatch {
         self.send(Kind::Change(change)).await
     }
 
-    async fn progress_when_due(&mut self) -> Option<()> {
-        match self.told.elapsed() >= PROGRESS_EVERY {
-            true => self.progress().await,
-            false => Some(()),
-        }
+    /// Only when all changes up to there were sent.
+    fn note_position(&self) {
+        self.positions.lock().extend(self.position());
     }
 
-    async fn progress(&mut self) -> Option<()> {
-        self.told = Instant::now();
-        let positions = self
-            .after
-            .map(|after| (self.index, wire::log_position(after)));
-        let positions: HashMap<_, _> = positions.into_iter().collect();
-        self.send(Kind::Progress(Progress { positions })).await
+    fn position(&self) -> Option<(u32, v1::Pair)> {
+        Some((self.index, wire::log_position(self.after?)))
     }
 
+    /// What leads the watcher to where the shard stands.
     async fn send(&self, kind: Kind) -> Option<()> {
-        self.out
-            .send(Ok(v1::WatchResponse { kind: Some(kind) }))
-            .await
-            .ok()
+        let place = self.out.reserve().await.ok()?;
+        let mut positions = self.positions.lock();
+        positions.extend(self.position());
+        place.send(Ok(v1::WatchResponse { kind: Some(kind) }));
+        Some(())
     }
 }
 

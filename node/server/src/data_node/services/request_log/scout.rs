@@ -11,7 +11,7 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{ShardId, Version, v1};
 use understudy_protocol::record::EncodedRecord;
 
-/// Waits until a record touches such a key, or a second. What comes before that is passed over.
+/// Waits until a record touches such a key, or a second, and longer in a crowd. What comes before that is passed over.
 pub(crate) async fn until_touched(
     reader: &mut RecordReader,
     prefix: &Bytes,
