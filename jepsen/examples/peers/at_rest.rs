@@ -3,13 +3,13 @@
 //! Each part has a new cluster. What a load of 64 clients writes there is measured before, and again with everything in place.
 
 use crate::load::{Data, Span, key};
+use crate::loaded;
 use crate::stage::{Places, VALUE_BYTES, run};
 use crate::subjects::CLIENTS;
 use crate::understudy::{Mode, Understudy, What};
 use crate::used::{cpu, folder_bytes, resident_bytes};
 use crate::{etcd::Etcd, redis::Redis, rows::median, servers::Servers};
-use anyhow::{Context, ensure};
-use bytes::Bytes;
+use anyhow::Context;
 use futures::stream::{StreamExt, TryStreamExt, iter};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
@@ -24,12 +24,8 @@ const FEW: &str = "few";
 const MANY: &str = "many";
 /// Until what was just made is at rest.
 const SETTLE: Duration = Duration::from_secs(5);
-/// Objects of one transaction while they are loaded, which a tag keeps in one shard.
-const LOADED_TOGETHER: u64 = 250;
-/// Transactions on the way meanwhile, and clients that connect at a time.
+/// Clients that connect at a time.
 const AT_A_TIME: usize = 32;
-/// Of the loaded objects so many are written again: enough to be everywhere, and the client can hold their keys.
-const DRAWN_MAX: u64 = 1_000_000;
 const DEADLINE: Duration = Duration::from_secs(60);
 
 #[derive(clap::Args, Clone, Debug)]
@@ -155,14 +151,11 @@ impl Rest {
         self.begin(format!("{count} objects of {VALUE_BYTES} B"));
         understudy.make(MANY, Mode::Lazy, 0).await?;
         let began = std::time::Instant::now();
-        load(&understudy, count).await?;
+        loaded::load(&understudy, MANY, count).await?;
         let per_second = count as f64 / began.elapsed().as_secs_f64();
         self.tell("loaded", vec![per_second], "a second");
         self.idle(understudy.servers(), &["node"]).await?;
-        let step = count.div_ceil(DRAWN_MAX) as usize;
-        let keys = (0..count).step_by(step).map(loaded_key).collect();
-        self.puts(&understudy, MANY, &Data::of(keys, VALUE_BYTES))
-            .await
+        self.puts(&understudy, MANY, &loaded::data(count)).await
     }
 
     async fn start(&self) -> anyhow::Result<Understudy> {
@@ -261,32 +254,6 @@ fn each_cpu(pids: &[Vec<u32>]) -> anyhow::Result<Vec<Vec<Duration>>> {
     pids.iter().map(of_all).collect()
 }
 
-/// Many objects in few transactions.
-async fn load(understudy: &Understudy, count: u64) -> anyhow::Result<()> {
-    let client = understudy.client(Settings::default()).await?;
-    let (namespace, data) = (client.namespace(MANY), Data::new(VALUE_BYTES));
-    let firsts = (0..count).step_by(LOADED_TOGETHER as usize);
-    let writes = firsts.map(|first| {
-        let mut write = namespace.transaction().deadline(DEADLINE);
-        for rank in first..count.min(first + LOADED_TOGETHER) {
-            write = write.put(loaded_key(rank), data.value(rank as usize).clone());
-        }
-        Ok(write)
-    });
-    iter(writes)
-        .try_for_each_concurrent(AT_A_TIME, |write| async {
-            let written = write.send().await?;
-            ensure!(written.applied(), "loading comes to {:?}", written.outcome);
-            anyhow::Ok(())
-        })
-        .await
-}
-
-fn loaded_key(rank: u64) -> Bytes {
-    let (tag, number) = (rank / LOADED_TOGETHER, rank % LOADED_TOGETHER);
-    format!("{{{tag:08x}}}{number:03}").into()
-}
-
 /// Clients that were answered once and stay. Each has one connection, to the node that is the primary of its key.
 async fn connect(understudy: &Understudy, count: u32) -> anyhow::Result<Vec<Client>> {
     let asks = understudy.client(Settings::default()).await?;
@@ -321,20 +288,4 @@ fn allow_files() {
     };
     // If it may not, the clients will tell.
     let _ = setrlimit(Resource::Nofile, most);
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use understudy_client::proto::shard_of_key::shard_index;
-
-    #[test]
-    fn what_is_loaded_together_is_in_one_shard() {
-        let shards = |ranks: std::ops::Range<u64>| {
-            let shards = ranks.map(|rank| shard_index(&loaded_key(rank), 16));
-            shards.collect::<std::collections::BTreeSet<u32>>().len()
-        };
-        assert_eq!(shards(LOADED_TOGETHER..2 * LOADED_TOGETHER), 1);
-        assert_eq!(shards(0..200 * LOADED_TOGETHER), 16);
-    }
 }

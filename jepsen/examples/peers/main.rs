@@ -3,6 +3,7 @@
 //!     peers                    rows of figures, each with its ratio to ours, in about a quarter of an hour
 //!     peers --rows 1,4 --json
 //!     peers at-rest            what a cluster keeps and uses while nothing happens, with much in it
+//!     peers growth             what work costs beside many watches, many objects and large objects
 //!
 //! `rows` says what is compared, `subjects` who is measured in which order, `stage` starts them, `load` is the one load for all.
 //! `understudy`, `redis` (with `resp`), `etcd` and `echo` start their servers and have a client each. That of etcd
@@ -17,7 +18,9 @@ mod etcd;
 mod etcd_clients;
 mod etcd_loads;
 mod etcd_watches;
+mod growth;
 mod load;
+mod loaded;
 mod redis;
 mod resp;
 mod rows;
@@ -61,6 +64,8 @@ struct Arguments {
 enum Kind {
     /// What a cluster keeps and uses while nothing happens, and what many objects, shards and clients cost
     AtRest(AtRest),
+    /// What writes, a copy and a start cost beside many watches, many objects and large objects
+    Growth(Growth),
 }
 
 #[derive(Args)]
@@ -79,6 +84,14 @@ struct Beside {
 struct AtRest {
     #[command(flatten)]
     amounts: Amounts,
+    #[command(flatten)]
+    common: Common,
+}
+
+#[derive(Args)]
+struct Growth {
+    #[command(flatten)]
+    chosen: growth::Chosen,
     #[command(flatten)]
     common: Common,
 }
@@ -125,6 +138,7 @@ impl Arguments {
                 match &self.kind {
                     None => self.beside.run().await,
                     Some(Kind::AtRest(at_rest)) => at_rest.run().await,
+                    Some(Kind::Growth(growth)) => growth.run().await,
                 }
             };
             // Servers and folders end with the work, whether it came to its end or not.
@@ -169,6 +183,12 @@ struct Rows {
 #[derive(Serialize)]
 struct Facts {
     facts: Vec<at_rest::Fact>,
+}
+
+#[derive(Serialize)]
+struct Figures {
+    objects: u64,
+    figures: Vec<growth::Figure>,
 }
 
 impl Beside {
@@ -249,6 +269,27 @@ impl AtRest {
     }
 }
 
+impl Growth {
+    async fn run(&self) -> anyhow::Result<()> {
+        let common = &self.common;
+        let places = common.places()?;
+        let program = version_of(&places.understudy)?;
+        if !common.json {
+            say!("{program}\n");
+        }
+        let mut bench = growth::Bench::new(common.span(), common.rounds, !common.json);
+        bench.run(&places, &self.chosen).await?;
+        let found = Figures {
+            objects: self.chosen.objects,
+            figures: bench.into_figures(),
+        };
+        match common.json {
+            true => common.print_json(vec![program], found),
+            false => Ok(()),
+        }
+    }
+}
+
 impl Common {
     fn span(&self) -> Span {
         Span {
@@ -259,6 +300,16 @@ impl Common {
 
     /// Where everything is, and which versions they are.
     fn look_around(&self) -> anyhow::Result<(Places, Vec<String>)> {
+        let places = self.places()?;
+        let programs = [&places.understudy, &places.redis, &places.etcd];
+        let versions: anyhow::Result<Vec<String>> = programs
+            .into_iter()
+            .map(|program| version_of(program))
+            .collect();
+        Ok((places, versions?))
+    }
+
+    fn places(&self) -> anyhow::Result<Places> {
         let places = Places {
             understudy: match &self.binary {
                 Some(binary) => binary.clone(),
@@ -276,12 +327,7 @@ impl Common {
                 "{data} is in memory, where a sync costs nothing: --data-dir names a folder on a disk"
             );
         }
-        let programs = [&places.understudy, &places.redis, &places.etcd];
-        let versions: anyhow::Result<Vec<String>> = programs
-            .into_iter()
-            .map(|program| version_of(program))
-            .collect();
-        Ok((places, versions?))
+        Ok(places)
     }
 
     fn print_json<T: Serialize>(&self, programs: Vec<String>, found: T) -> anyhow::Result<()> {

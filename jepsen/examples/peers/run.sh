@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Measures Understudy beside Redis and etcd on this machine; `make bench-peers` calls this.
-#   bash jepsen/examples/peers/run.sh [FLAGS of the program, as --rows 1,4 --json, or at-rest]
+#   bash jepsen/examples/peers/run.sh [FLAGS of the program, as --rows 1,4 --json, or at-rest, or growth]
 # Redis and etcd come from PATH, else from the packages of Debian or Ubuntu, whose services are not left running. Everything is
 # built as a release, and the data lie beside it, so that they are on a disk.
 set -euo pipefail
@@ -51,16 +51,16 @@ stop_services() { # PACKAGES, which were not there before
     done
 }
 
-install_packages
+# That one measures Understudy alone.
+[[ ${1:-} == growth ]] || install_packages
 # Together, so that what both need is compiled once.
 build=(--package understudy-jepsen --example peers)
 [[ " $*" == *" --binary"* ]] || build+=(--package understudy-node --bin understudy)
 cargo build --release --locked "${build[@]}"
 data=$target/peers
 mkdir -p "$data"
-if [[ ${1:-} == at-rest ]]; then
-    shift
-    set -- at-rest --data-dir "$data" "$@"
+if [[ ${1:-} == at-rest || ${1:-} == growth ]]; then
+    set -- "$1" --data-dir "$data" "${@:2}"
 else
     set -- --data-dir "$data" "$@"
 fi

@@ -17,7 +17,7 @@ use understudy_jepsen::live::sandbox::Sandbox;
 /// How long servers may take until they serve.
 pub const START_LIMIT: Duration = Duration::from_secs(60);
 const ASK_EVERY: Duration = Duration::from_millis(50);
-/// Of one answer of `/metrics`.
+/// Of one answer over HTTP.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 
 /// The processes end before the folder goes.
@@ -99,10 +99,19 @@ impl Servers {
 
     /// SIGKILL.
     pub async fn kill(&self, name: &str) -> anyhow::Result<()> {
+        ensure!(self.process(name)?.kill().await?, "{name} did not run");
+        Ok(())
+    }
+
+    /// One that was killed, as it was started at first.
+    pub async fn start_again(&self, name: &str) -> anyhow::Result<()> {
+        self.process(name)?.start().await
+    }
+
+    fn process(&self, name: &str) -> anyhow::Result<&Process> {
         let found = self.processes.iter().find(|(known, _)| known == name);
         let (_, process) = found.with_context(|| format!("there is no {name}"))?;
-        ensure!(process.kill().await?, "{name} did not run");
-        Ok(())
+        Ok(process)
     }
 
     pub fn pids(&self) -> Vec<u32> {
@@ -149,21 +158,30 @@ pub fn free_ports(groups: usize, neighbours: u16) -> anyhow::Result<Vec<u16>> {
     bail!("no free ports between {FREE_FROM} and {FREE_TO}")
 }
 
-/// The metrics that a server shows at this port. HTTP/1.0, so that the answer comes in one piece.
+/// The metrics that a server shows at this port.
 pub async fn metrics(port: u16) -> anyhow::Result<String> {
+    get(port, "/metrics").await
+}
+
+/// What a server answers with status 200. HTTP/1.0, so that the answer comes in one piece.
+pub async fn get(port: u16, path: &str) -> anyhow::Result<String> {
     let asked = async {
         let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
-        let question = b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n";
-        stream.write_all(question).await?;
+        let question = format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n");
+        stream.write_all(question.as_bytes()).await?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer).await?;
         anyhow::Ok(answer)
     };
     let answer = tokio::time::timeout(ANSWER_LIMIT, asked).await;
-    let answer = answer.context("no answer to /metrics")??;
+    let answer = answer.with_context(|| format!("no answer to {path}"))??;
     let (head, body) = answer.split_once("\r\n\r\n").unwrap_or((&answer, ""));
     let status = head.split(' ').nth(1);
-    ensure!(status == Some("200"), "/metrics answers {status:?}");
+    ensure!(
+        status == Some("200"),
+        "{path} answers {status:?}: {}",
+        body.trim()
+    );
     Ok(body.to_string())
 }
 

@@ -9,15 +9,15 @@ use bytes::Bytes;
 use std::path::Path;
 use std::time::Duration;
 use understudy_client::v1::{NamespacePolicy, namespace_policy};
-use understudy_client::{Client, Level, Namespace, Settings};
+use understudy_client::{Client, Cluster, Level, Namespace, Settings};
 use understudy_jepsen::live::understudy::command_line::Founders;
 
 const MANAGERS: usize = 3;
-const NODES: usize = 3;
+pub const NODES: usize = 3;
 /// Where a node answers for its metrics, counted from its public port.
 const ADMIN: u16 = 2;
-/// Until thousands of new shards have all copies.
-const PATIENCE: Duration = Duration::from_secs(600);
+/// Until thousands of new shards, or millions of objects, have all copies.
+pub const PATIENCE: Duration = Duration::from_secs(600);
 /// Of one question to the managers: in between it is seen whether their processes still run.
 const QUESTION_LIMIT: Duration = Duration::from_secs(5);
 /// A load waits this long for one answer.
@@ -60,7 +60,7 @@ impl Understudy {
             start(&mut servers, program, &name, *port, all.manager(id)).await?;
         }
         for (number, port) in (1..).zip(nodes) {
-            let name = format!("node-{number}");
+            let name = node_name(number);
             start(&mut servers, program, &name, *port, all.node(number)).await?;
         }
         let ports = [nodes, managers].concat();
@@ -83,6 +83,18 @@ impl Understudy {
 
     pub fn servers(&self) -> &Servers {
         &self.servers
+    }
+
+    pub fn cluster(&self) -> Cluster {
+        self.asks.cluster()
+    }
+
+    /// Of the node that has this name.
+    pub fn admin_port(&self, name: &str) -> anyhow::Result<u16> {
+        let mut nodes = (1..).zip(&self.ports[..NODES]);
+        let found = nodes.find(|(number, _)| node_name(*number) == name);
+        let (_, port) = found.with_context(|| format!("there is no {name}"))?;
+        Ok(port + ADMIN)
     }
 
     /// Makes the namespace, if it is not there yet, and waits until each shard has all copies. 0 shards: as many as the servers
@@ -126,7 +138,7 @@ impl Understudy {
         Ok(())
     }
 
-    async fn is_whole(&self) -> anyhow::Result<()> {
+    pub async fn is_whole(&self) -> anyhow::Result<()> {
         let status = self.asks.cluster().status().await?;
         let (without_primary, short) =
             (status.shards_without_primary, status.shards_short_of_copies);
@@ -175,6 +187,11 @@ impl Understudy {
             ..self.servers.used()?
         })
     }
+}
+
+/// Of its process, its folder, and in the cluster. From 1.
+pub fn node_name(number: usize) -> String {
+    format!("node-{number}")
 }
 
 /// Its three ports are neighbours.
