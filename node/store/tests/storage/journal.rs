@@ -1,7 +1,7 @@
 //! A store that writes to its journal: what a killed process leaves, how much room it takes, and what passes for damage.
 
 use crate::unreadable;
-use crate::world::{Disk, SHARD, Store, batch, copied, open, small, try_copy};
+use crate::world::{Disk, SHARD, Store, batch, copied, open, small};
 use std::fs;
 use std::path::Path;
 use understudy_protocol::features::FeatureLevel;
@@ -41,20 +41,8 @@ impl Journaled {
         }
     }
 
-    /// What a kill leaves. The files must not change while they are copied.
     fn killed(&self) -> tempfile::TempDir {
-        let files = || {
-            let files = fs::read_dir(self.disk.folder().join("store")).unwrap();
-            let length = |file: &fs::DirEntry| file.metadata().map(|it| it.len()).ok();
-            Vec::from_iter(files.flatten().map(|it| (it.file_name(), length(&it))))
-        };
-        loop {
-            let before = files();
-            let copy = try_copy(self.disk.folder());
-            if let Some(copy) = copy.ok().filter(|_| files() == before) {
-                return copy;
-            }
-        }
+        copied(self.disk.folder())
     }
 
     fn is_in(&self, database: &Database) {

@@ -255,13 +255,24 @@ impl Store for Killed {
     }
 }
 
-/// A copy of a data folder.
+/// A copy of a data folder. Of an open store it is what a kill leaves: the files must not change while they are copied.
 pub fn copied(folder: &Path) -> TempDir {
-    try_copy(folder).unwrap()
+    let files = || {
+        let files = std::fs::read_dir(folder.join("store")).unwrap();
+        let length = |file: &std::fs::DirEntry| file.metadata().map(|it| it.len()).ok();
+        Vec::from_iter(files.flatten().map(|it| (it.file_name(), length(&it))))
+    };
+    loop {
+        let before = files();
+        let copy = try_copy(folder);
+        if files() == before {
+            return copy.unwrap();
+        }
+    }
 }
 
 /// An error: a file went meanwhile.
-pub fn try_copy(folder: &Path) -> std::io::Result<TempDir> {
+fn try_copy(folder: &Path) -> std::io::Result<TempDir> {
     let copy = tempfile::tempdir()?;
     std::fs::create_dir(copy.path().join("store"))?;
     for file in std::fs::read_dir(folder.join("store"))? {

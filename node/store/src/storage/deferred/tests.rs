@@ -1,3 +1,5 @@
+//! The layers over RocksDB against a map, through drains, flushes and kills.
+
 use super::Drainer;
 use crate::panics::Panics;
 use crate::storage::changes::Changes;
