@@ -145,7 +145,10 @@ impl Database {
         let mark = journal.write(self.batch_of(&out).data());
         let mark = mark.map_err(|e| journal_failure(&e))?;
         journal.advance(mark);
-        self.deferred.append(out, mark);
+        if self.deferred.append(out, mark) {
+            // Else it would take its memory beside the next one. It is durable anyway: the next round is told of a refusal.
+            let _ = self.drain();
+        }
         if turned || is_full && asked.is_none_or(|at| at.elapsed() >= FLUSH_AGAIN) {
             *asked = Some(Instant::now());
             self.begin_flush();

@@ -64,8 +64,8 @@ impl Deferred {
         }
     }
 
-    /// A round is durable, and that is the journal's mark after it.
-    pub fn append(&self, changes: Changes, mark: Mark) {
+    /// A round is durable, and that is the journal's mark after it. True: it is as large as a layer, and for the caller to drain.
+    pub fn append(&self, changes: Changes, mark: Mark) -> bool {
         let changes = changes.packed();
         let mut layers = self.layers.write();
         let young = &mut layers.young;
@@ -73,6 +73,9 @@ impl Deferred {
         let append = |(family, change)| Some((young.append(family, change)?, family));
         let due: Vec<(ShardId, Family)> = changes.filter_map(append).collect();
         young.mark = Some(mark);
+        if young.bytes - before >= self.bytes_max {
+            return true;
+        }
         if before < self.bytes_max && young.bytes >= self.bytes_max {
             self.drain.ask(|wanted| wanted.drain = true);
         }
@@ -81,6 +84,7 @@ impl Deferred {
         for (shard, family) in due {
             self.layers.read().young.sorted(shard, family);
         }
+        false
     }
 
     /// `None`: RocksDB knows. `Some(None)`: there is nothing under that key.

@@ -220,6 +220,18 @@ fn a_layer_is_drained_before_it_outgrows_its_bound_though_the_thread_lags() {
     }
 }
 
+#[test]
+fn a_round_as_large_as_a_layer_is_not_kept() {
+    let folder = tempfile::tempdir().unwrap();
+    let database = open(folder.path());
+    for (bytes, is_kept) in [(100, true), (database.deferred.bytes_max, false)] {
+        write(&database, |changes| {
+            changes.put(Family::Objects, &key(SHARD, 0), vec![0; bytes].into());
+        });
+        assert_eq!(database.deferred.is_empty(), !is_kept);
+    }
+}
+
 /// Each round replaces a key by the next one, and notes that in another family.
 #[test]
 fn a_reader_beside_rounds_and_drains_sees_one_moment_and_all_that_was_reported() {
