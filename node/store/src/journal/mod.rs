@@ -9,7 +9,7 @@
 //! journal.reached        the number of the last frame that is known to be durable (`wal::Reached`)
 //! ```
 //!
-//! The store keeps a [`Mark`] with what each frame holds, and a start reads from the last mark that was flushed (`replay`).
+//! The store keeps a [`Mark`] after the frames that it has taken in, and a start reads from the last mark that was flushed (`replay`).
 //!
 //! # Why a crash loses nothing that was reported, and damage never passes for a crash
 //!

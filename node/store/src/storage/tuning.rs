@@ -49,7 +49,7 @@ pub(super) fn db_options(options: &Options, memory: &Memory) -> rocksdb::Options
     // A write-ahead log that is missing or shorter than it was when it was closed is damage.
     db.set_track_and_verify_wals_in_manifest(true);
     db.set_paranoid_checks(true);
-    // Beside the journal RocksDB keeps no log, and its files have to be of one moment (`durability.rs`).
+    // Beside the journal RocksDB keeps no log, and no family may lag behind the mark (`durability.rs`).
     db.set_atomic_flush(true);
     db.set_write_buffer_manager(&memory.write_buffers);
     // A family that is rarely written keeps old logs alive; beyond this it is flushed. It bounds a restart, too.

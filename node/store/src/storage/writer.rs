@@ -165,7 +165,7 @@ impl Writer {
         }
     }
 
-    /// Whether its thread has panicked: nothing is written any more, and nobody is told so.
+    /// Whether one of its threads has panicked: nothing is written any more, and nobody is told so.
     pub fn panicked(&self) -> bool {
         self.panics.happened()
     }

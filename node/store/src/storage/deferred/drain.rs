@@ -1,4 +1,5 @@
-//! Hands what is deferred to RocksDB, sorted and without its log, on a thread of its own.
+//! Hands what is deferred to RocksDB, sorted and without its log, on a thread of its own. The writer does it itself where
+//! that thread lags, after a large round, and on a disk with little room.
 //!
 //! While RocksDB refuses that, the journal takes no rounds either: on a full disk they wait, and any other failure ends the writer.
 
