@@ -118,9 +118,14 @@ impl Cluster {
         }
         self.log_bytes = *dice.pick(&[200, 1_000, LOG_BYTES, 100_000]);
         self.log_age = *dice.pick(&[LOG_AGE, Duration::from_millis(60_000)]);
+        let usual = Steps::default();
+        let trim_bytes = *dice.pick(&[1, 500]);
+        let chunk_bytes = *dice.pick(&[100, 1_000, usual.chunk_bytes]);
         self.steps = Steps {
-            trim_bytes: *dice.pick(&[1, 500]),
-            chunk_bytes: *dice.pick(&[100, 1_000, Steps::default().chunk_bytes]),
+            trim_bytes,
+            chunk_bytes,
+            records_bytes: chunk_bytes.min(usual.records_bytes),
+            catch_up_bytes: usual.catch_up_bytes.min(16 * chunk_bytes as u64),
         };
     }
 

@@ -30,6 +30,8 @@ pub struct Copies {
     writers: Writers,
     /// The deltas that each shard makes, if it makes any.
     delta_scans: BTreeMap<ShardId, usize>,
+    /// The shards that read records from the store for copies that catch up.
+    feeding_from_store: BTreeSet<ShardId>,
     ticks: Ticks,
 }
 
@@ -74,6 +76,7 @@ impl Copies {
             changed: BTreeSet::new(),
             writers: Writers::default(),
             delta_scans: BTreeMap::new(),
+            feeding_from_store: BTreeSet::new(),
             ticks: Ticks::default(),
         }
     }
@@ -136,6 +139,7 @@ impl Copies {
         self.asks.remove(&shard);
         self.changed.remove(&shard);
         self.delta_scans.remove(&shard);
+        self.feeding_from_store.remove(&shard);
         self.ticks.forget(shard);
     }
 
@@ -216,8 +220,17 @@ impl Copies {
         };
         let before = (usual && !self.changed.contains(&shard)).then(|| report(shard, replica));
         let delta_scans: usize = self.delta_scans.values().sum();
-        replica.set_delta_scans_elsewhere(delta_scans - self.delta_scans.get(&shard).unwrap_or(&0));
+        let fed = self.feeding_from_store.contains(&shard);
+        replica.set_elsewhere(
+            delta_scans - self.delta_scans.get(&shard).unwrap_or(&0),
+            self.feeding_from_store.len() - usize::from(fed),
+        );
         replica.step(context, input, &mut out.effects);
+        match (fed, replica.feeds_from_store(context.now)) {
+            (false, true) => _ = self.feeding_from_store.insert(shard),
+            (true, false) => _ = self.feeding_from_store.remove(&shard),
+            _ => {}
+        }
         match replica.delta_scans() {
             0 => self.delta_scans.remove(&shard),
             delta_scans => self.delta_scans.insert(shard, delta_scans),

@@ -113,6 +113,7 @@ stories! {
     a_damaged_copy_that_is_deleted_is_sound_again
     a_deleted_copy_keeps_its_promise
     a_distant_copy_waits_for_its_answer
+    what_a_primary_holds_back_is_not_lost
     a_client_that_ended_leaves_nothing
     a_failed_precondition_is_an_outcome
     a_failover_cuts_off_a_tail

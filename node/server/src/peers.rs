@@ -338,6 +338,7 @@ mod tests {
             commit: LogPosition::ZERO,
             stream: 1,
             beacon: None,
+            held_back_after: None,
         })
     }
 

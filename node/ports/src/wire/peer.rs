@@ -88,6 +88,7 @@ pub fn encode(shard: ShardId, message: Message) -> v1::PeerMessage {
                 lease_us: beacon.lease.0,
                 leased: beacon.leased,
             }),
+            held_back_after: m.held_back_after.map(log_position),
         }),
         Message::Reject(m) => Kind::Reject(v1::Reject { epoch: m.epoch.0 }),
         Message::Submit(m) => Kind::Submit(v1::Submit {
@@ -253,6 +254,7 @@ pub fn decode(from: CopyId, message: v1::PeerMessage) -> Result<(ShardId, Messag
                 lease: decode_lease(beacon.lease_us),
                 leased: beacon.leased,
             }),
+            held_back_after: m.held_back_after.map(|sent| to_log_position(Some(sent))),
         }),
         Kind::Reject(m) => Message::Reject(Reject {
             epoch: Epoch(m.epoch),

@@ -196,6 +196,8 @@ pub struct Pulse {
     pub stream: u64,
     /// Only from a node that makes progress.
     pub beacon: Option<Beacon>,
+    /// The last record that was sent on the stream, if the next ones wait for the copy's acknowledgement.
+    pub held_back_after: Option<LogPosition>,
 }
 
 /// The newest acknowledgement of a copy that the primary took before it stood where the pulse says.

@@ -68,10 +68,10 @@ impl Replica {
         self.local.breaks(error, now);
     }
 
-    /// How many deltas the other shards make that are driven together with this one.
-    pub fn set_delta_scans_elsewhere(&mut self, delta_scans: usize) {
+    /// Of the other shards that are driven together with this one: how many deltas they make, and how many feed a copy from the store.
+    pub fn set_elsewhere(&mut self, delta_scans: usize, feeding_from_store: usize) {
         if let Role::Primary(primary) = &mut self.role {
-            primary.set_delta_scans_elsewhere(delta_scans);
+            primary.set_elsewhere(delta_scans, feeding_from_store);
         }
     }
 

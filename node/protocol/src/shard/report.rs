@@ -174,6 +174,12 @@ impl Replica {
         self.as_primary().map_or(0, |primary| primary.delta_scans())
     }
 
+    /// Whether records were lately read from the store for a copy that catches up.
+    pub fn feeds_from_store(&self, now: Instant) -> bool {
+        self.as_primary()
+            .is_some_and(|primary| primary.feeds_from_store(now))
+    }
+
     /// Whether the lease from the witnesses holds, for the epoch in which this process is primary.
     pub fn has_witnesses(&self, now: Instant) -> bool {
         self.as_primary()

@@ -7,7 +7,7 @@ use understudy_protocol::policy::ReplicationFormat;
 use understudy_protocol::record::sent::SentRecord;
 use understudy_protocol::request::Op;
 use understudy_protocol::shard::effect::Input;
-use understudy_protocol::shard::message::{Branch, BranchMode, Message, Pulse};
+use understudy_protocol::shard::message::{Ack, Branch, BranchMode, Message, Pulse};
 use understudy_protocol::time::Duration;
 
 /// What is sent may be small; what the copy holds until its disk has it are records.
@@ -23,6 +23,17 @@ fn the_credit_bounds_records_whatever_is_sent_of_them() {
         primary.write(SHARD, sequence, vec![get]);
     }
     primary.subscribe(SHARD, copy, 1, false);
+    let message = Message::Ack(Ack {
+        epoch: Epoch(4),
+        stream: 1,
+        copy,
+        position: LogPosition::new(4, 1),
+        sent: primary.now,
+        beacon: None,
+        row: None,
+    });
+    let from = copy.node;
+    primary.step(Input::Message { from, message });
     let short = |sent: &&SentRecord| matches!(sent, SentRecord::Operation(_));
     let shorts = primary.sent.iter().filter(short).count();
     assert!(shorts > 1, "{shorts} operations");
@@ -104,6 +115,7 @@ fn a_shard_that_rests_costs_its_primary_one_tick_for_each_pulse_and_a_copy_none(
         commit: LogPosition::ZERO,
         stream: copy.stream,
         beacon: None,
+        held_back_after: None,
     });
     copy.step(Input::Message {
         from: me.node,

@@ -1,5 +1,6 @@
 //! The copies that one driver drives (`copies`).
 
 mod bounds;
+mod catching_up;
 mod process;
 mod rows;

@@ -1,5 +1,6 @@
 //! A process with copies and a disk, and the rows and requests that the tests give it.
 
+use std::collections::VecDeque;
 use understudy_proto::{
     ClientId, CopyId, Epoch, Incarnation, LogPosition, NamespaceId, NodeId, ProcessId, RequestId,
     Revision, Sequence, ShardId, StoreId,
@@ -38,6 +39,8 @@ pub struct Process {
     pub pulses: usize,
     /// Of the newest subscription.
     pub stream: u64,
+    /// All that was sent, until somebody takes it.
+    pub outbox: VecDeque<(ShardId, Message)>,
 }
 
 pub fn process(node: u64, incarnation: u64) -> ProcessId {
@@ -65,17 +68,24 @@ pub fn row(revision: u64, epoch: u64, primary: ProcessId, secondaries: &[CopyId]
     }
 }
 
+pub fn settings() -> Settings {
+    Settings {
+        interval: Duration::from_millis(100),
+        log_bytes: 1 << 20,
+        delta_records_min: 2,
+        delta_scans_max: 1,
+        buffers_records: false,
+        steps: Default::default(),
+        log_age: Duration::from_millis(1_000),
+    }
+}
+
 impl Process {
     pub fn new(id: ProcessId) -> Process {
-        let settings = Settings {
-            interval: Duration::from_millis(100),
-            log_bytes: 1 << 20,
-            delta_records_min: 2,
-            delta_scans_max: 1,
-            buffers_records: false,
-            steps: Default::default(),
-            log_age: Duration::from_millis(1_000),
-        };
+        Process::with(id, settings())
+    }
+
+    pub fn with(id: ProcessId, settings: Settings) -> Process {
         Process {
             copies: Copies::new(id, settings),
             store: MemoryStore::new(),
@@ -85,6 +95,7 @@ impl Process {
             sent: Vec::new(),
             pulses: 0,
             stream: 0,
+            outbox: VecDeque::new(),
         }
     }
 
@@ -118,24 +129,14 @@ impl Process {
         self.copies.step(&context, shard, input, &mut out);
         let mut notices = out.notices;
         for effect in out.effects {
-            if let Effect::Send {
-                message: Message::Records(records),
-                ..
-            } = effect
-            {
-                self.sent.extend(records.records);
-            } else if let Effect::Send {
-                message: Message::Pulse(_),
-                ..
-            } = effect
-            {
-                self.pulses += 1;
-            } else if let Effect::Send {
-                message: Message::Subscribe(subscribe),
-                ..
-            } = effect
-            {
-                self.stream = subscribe.stream;
+            if let Effect::Send { message, .. } = effect {
+                match &message {
+                    Message::Records(records) => self.sent.extend(records.records.clone()),
+                    Message::Pulse(_) => self.pulses += 1,
+                    Message::Subscribe(subscribe) => self.stream = subscribe.stream,
+                    _ => {}
+                }
+                self.outbox.push_back((shard, message));
             } else if let Effect::Persist(batch) = effect {
                 let number = batch.number;
                 self.batches += 1;
@@ -149,15 +150,23 @@ impl Process {
 
     /// Lets a second pass as a thread does. The ticks that copies wanted in it.
     pub fn pass_a_second(&mut self) -> usize {
-        let mut ticks = 0;
-        for _ in 0..100 {
-            self.now = self.now + Duration::from_millis(10);
-            for shard in self.copies.take_due(self.now) {
-                ticks += 1;
-                self.step_of(shard, Input::Tick);
-            }
+        (0..100).map(|_| self.pass_10_ms()).sum()
+    }
+
+    pub fn pass_10_ms(&mut self) -> usize {
+        self.now = self.now + Duration::from_millis(10);
+        let due = self.copies.take_due(self.now);
+        for shard in &due {
+            self.step_of(*shard, Input::Tick);
         }
-        ticks
+        due.len()
+    }
+
+    pub fn log_bytes(&self, shard: ShardId) -> u64 {
+        let generation = self.copies.get(shard).unwrap().log_view().generation;
+        let records = self.store.records(shard, generation, 1.into(), usize::MAX);
+        let sizes = records.unwrap().into_iter().map(|r| r.bytes.len() as u64);
+        sizes.sum()
     }
 
     pub fn reported(&mut self) -> Vec<bool> {

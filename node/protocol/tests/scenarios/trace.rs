@@ -251,11 +251,14 @@ pub fn message(message: &Message) -> String {
             )
         }
         Message::Pulse(m) => format!(
-            "pulse: at {}, log after {}{}{}{} (epoch {epoch})",
+            "pulse: at {}, log after {}{}{}{}{} (epoch {epoch})",
             m.position,
             m.base,
             commit(m.commit),
             if m.stream == 0 { ", no stream" } else { "" },
+            m.held_back_after.map_or(String::new(), |sent| format!(
+                ", holds back what follows {sent}"
+            )),
             m.beacon.as_ref().map_or(String::new(), beacon)
         ),
         Message::Reject(_) => format!("reject (epoch {epoch})"),

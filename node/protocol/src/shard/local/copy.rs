@@ -16,7 +16,7 @@ use crate::store::{Batch, Contents, Generation, Meta, Saved, StoreChange, StoreE
 use crate::time::{Duration, Instant};
 use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_proto::{
-    ClientId, CopyId, Epoch, LogPosition, ProcessId, RequestId, Sequence, ShardId,
+    ClientId, CopyId, Epoch, LogPosition, ProcessId, RequestId, Sequence, ShardId, limits,
 };
 
 /// What a replica is told once.
@@ -43,13 +43,19 @@ pub struct Steps {
     pub trim_bytes: u64,
     /// A chunk of a full copy or a delta has about so many.
     pub chunk_bytes: usize,
+    /// A stream of records begins with about so many, and so many are read from the store at a time.
+    pub records_bytes: usize,
+    /// So many of those from the store may be under way, of all shards that are driven together.
+    pub catch_up_bytes: u64,
 }
 
 impl Default for Steps {
     fn default() -> Steps {
         Steps {
             trim_bytes: 256 * 1024,
-            chunk_bytes: understudy_proto::limits::COPY_CHUNK_BYTES_MAX,
+            chunk_bytes: limits::COPY_CHUNK_BYTES_MAX,
+            records_bytes: limits::CATCH_UP_STEP_BYTES,
+            catch_up_bytes: limits::CATCH_UP_BYTES,
         }
     }
 }

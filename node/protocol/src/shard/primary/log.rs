@@ -12,7 +12,7 @@ use crate::shard::local::LocalCopy;
 use crate::shard::message::{BranchMode, Subscribe};
 use crate::store::StoreError;
 use std::collections::VecDeque;
-use understudy_proto::limits::{RECORDS_MESSAGE_BYTES_MAX, RECORDS_MESSAGE_MAX};
+use understudy_proto::limits::RECORDS_MESSAGE_MAX;
 use understudy_proto::{CopyId, Epoch, LogPosition};
 
 /// Bytes of durable records that are kept in memory for copies that are a little behind.
@@ -163,13 +163,18 @@ impl Log {
     // ---- for the copies
 
     /// Records after a position and up to another, as far as the memory reaches back; `None`: it does not.
-    pub fn tail_after(&self, after: LogPosition, upto: LogPosition) -> Option<Vec<CachedRecord>> {
+    pub fn tail_after(
+        &self,
+        after: LogPosition,
+        upto: LogPosition,
+        bytes_max: usize,
+    ) -> Option<Vec<CachedRecord>> {
         let first = self.tail.front()?.record.pair.version.0;
         let skip = (after.version.0 + 1).checked_sub(first)? as usize;
         let mut bytes = 0;
         let fits = |cached: &&CachedRecord| {
             bytes += cached.size();
-            bytes <= RECORDS_MESSAGE_BYTES_MAX as u64 || bytes == cached.size()
+            bytes <= bytes_max as u64 || bytes == cached.size()
         };
         let records = self
             .tail

@@ -8,8 +8,8 @@
 //! - `tracker` knows how far each copy is and who of them counts: all others ask it.
 //! - `lease` knows whether the witnesses give a lease, `commit` how far an in_sync shard is committed, `pulses` when all copies hear
 //!   of that. `asking` has the copies that these two want to count on.
-//! - `replication` feeds the copies (`cached_record`: what is kept for them). `catch_up` answers who subscribes; `full_copy` and
-//!   `delta` are for copies that are far behind; `joining` tells when one is complete.
+//! - `replication` feeds the copies (`cached_record`: what is kept for them, `window`: how much may be under way). `catch_up`
+//!   answers who subscribes; `full_copy` and `delta` are for copies that are far behind; `joining` tells when one is complete.
 //! - `reconcile` decides on what failovers cut off (`deletions`: what the log deleted since, `given_back`: how far a copy's orphans
 //!   came), `scrub` compares the copies' objects, `hand_over` is a clean change of primary.
 //! - `distribution` asks subscribers for their consent to updates, and decides.
@@ -47,6 +47,7 @@ mod scrub;
 mod tracker;
 mod trim;
 mod trim_points;
+mod window;
 mod write;
 
 use super::local::LocalCopy;
@@ -212,8 +213,14 @@ impl Primary {
         self.deltas.under_way()
     }
 
-    pub fn set_delta_scans_elsewhere(&mut self, delta_scans: usize) {
+    /// Whether records were lately read from the store for a copy.
+    pub fn feeds_from_store(&self, now: Instant) -> bool {
+        self.streams.share.is_used(now)
+    }
+
+    pub fn set_elsewhere(&mut self, delta_scans: usize, feeding_from_store: usize) {
         self.deltas.set_elsewhere(delta_scans);
+        self.streams.share.set_elsewhere(feeding_from_store);
     }
 
     // ---- messages

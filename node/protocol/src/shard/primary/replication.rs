@@ -1,5 +1,5 @@
-//! The streams on which the copies follow a primary: one per subscription, records as they become durable, bounded by credit. How
-//! far the copies are is known to the `tracker`.
+//! The streams on which the copies follow a primary: one per subscription, records as they become durable, bounded by a `window`.
+//! How far the copies are is known to the `tracker`.
 //!
 //! Messages of streams may be lost. The primary sends each record once per subscription; a copy that misses one subscribes
 //! again, and the primary begins again at the copy's position. Nothing here holds the writers up.
@@ -7,6 +7,7 @@
 use super::cached_record::{CachedRecord, SentForms};
 use super::given_back::GivenBack;
 use super::log::Log;
+use super::window::{CatchUpShare, Window};
 use crate::assignment::Assignment;
 use crate::policy::ReplicationFormat;
 use crate::record::sent::SentRecord;
@@ -15,8 +16,7 @@ use crate::shard::local::LocalCopy;
 use crate::shard::message::{Ack, Echo, Message, NO_STREAM, Records, Subscribe};
 use crate::store::{CopyProgress, StoreError};
 use crate::time::Instant;
-use std::collections::{BTreeMap, VecDeque};
-use understudy_proto::limits::RECORDS_MESSAGE_BYTES_MAX;
+use std::collections::BTreeMap;
 use understudy_proto::{CopyId, Epoch, LogPosition};
 
 #[derive(Debug, Default)]
@@ -24,17 +24,17 @@ pub struct Streams {
     subscribers: BTreeMap<CopyId, Subscriber>,
     /// Who got the last chunk of a full copy.
     served: Option<CopyId>,
+    pub share: CatchUpShare,
 }
 
 #[derive(Debug)]
 struct Subscriber {
     stream: u64,
-    credit: u64,
     /// The last record that was sent.
     sent: LogPosition,
-    /// Sent and not acknowledged: positions with the bytes that were sent.
-    under_way: VecDeque<(LogPosition, u64)>,
-    under_way_bytes: u64,
+    window: Window,
+    /// There is more for it, and only the window keeps that back.
+    held_back: bool,
     /// It gets chunks of a full copy, no records.
     copying: bool,
     /// It asked for the chunk after this, which waits for the node's pace.
@@ -62,19 +62,18 @@ pub enum Feed {
 
 impl Subscriber {
     fn new(subscribe: &Subscribe, feed: Feed) -> Subscriber {
-        let copying = feed == Feed::Chunks;
+        let (copying, staging) = (feed == Feed::Chunks, subscribe.copying.is_some());
         Subscriber {
             stream: subscribe.stream,
-            credit: subscribe.credit,
             sent: subscribe.position,
-            under_way: VecDeque::new(),
-            under_way_bytes: 0,
+            window: Window::new(subscribe.credit, !staging),
+            held_back: false,
             copying,
             waits: None,
             heard: None,
             put_off: feed == Feed::RecordsForNow,
             whole: subscribe.whole,
-            staging: subscribe.copying.is_some(),
+            staging,
             given_back: GivenBack::default(),
         }
     }
@@ -87,28 +86,10 @@ impl Subscriber {
         }
     }
 
-    fn has_credit(&self) -> bool {
-        self.under_way_bytes < self.credit
-    }
-
-    fn sends(&mut self, records: &[CachedRecord]) {
-        for cached in records {
-            // Whatever is sent of it: the credit bounds what the copy has to hold, and that is the record.
-            let (pair, size) = (cached.record.pair, cached.size());
-            self.sent = pair;
-            self.under_way.push_back((pair, size));
-            self.under_way_bytes += size;
-        }
-    }
-
     fn acknowledges(&mut self, ack: &Ack) {
         self.staging = false;
         self.heard = self.heard.max(Some(ack.sent));
-        let has = |(pair, _): &(LogPosition, u64)| *pair <= ack.position;
-        while self.under_way.front().is_some_and(has) {
-            let (_, size) = self.under_way.pop_front().expect("it has a front");
-            self.under_way_bytes -= size;
-        }
+        self.window.acknowledges(ack.position);
     }
 }
 
@@ -140,13 +121,21 @@ impl Streams {
         for (copy, subscriber) in &mut self.subscribers {
             if subscriber.put_off && is_far_behind(subscriber.sent, *copy) {
                 // Under no number it takes nothing, and nothing of it is taken; where it stands the log is still needed.
-                (subscriber.stream, subscriber.credit) = (NO_STREAM, 0);
+                subscriber.stream = NO_STREAM;
+                subscriber.window.close();
             }
         }
     }
 
     pub fn stream_of(&self, copy: CopyId) -> u64 {
         self.subscribers.get(&copy).map_or(0, |s| s.stream)
+    }
+
+    /// The last record that the copy was sent, if the next ones wait for its acknowledgement.
+    pub fn held_back_after(&self, copy: CopyId) -> Option<LogPosition> {
+        let subscriber = self.subscribers.get(&copy)?;
+        let waits = subscriber.held_back && subscriber.window.can_open() && !subscriber.staging;
+        waits.then_some(subscriber.sent)
     }
 
     /// What to give back to a copy, so that it can tell its age.
@@ -203,7 +192,7 @@ impl Streams {
     /// The copy is waited for: what it gathers it is to write now.
     pub fn hurry(&self, copy: CopyId, epoch: Epoch, out: &mut Vec<Effect>) {
         let subscriber = self.subscribers.get(&copy);
-        if let Some(subscriber) = subscriber.filter(|s| !s.copying && !s.under_way.is_empty()) {
+        if let Some(subscriber) = subscriber.filter(|s| !s.copying && !s.window.is_empty()) {
             let nothing = Records {
                 epoch,
                 stream: subscriber.stream,
@@ -239,7 +228,7 @@ impl Streams {
         }
     }
 
-    /// Sends every copy what fits its credit: lazy what is durable here, in_sync every record as soon as it is formed.
+    /// Sends every copy what fits its window: lazy what is durable here, in_sync every record as soon as it is formed.
     pub fn feed(
         &mut self,
         local: &LocalCopy,
@@ -252,26 +241,40 @@ impl Streams {
             Some(committed) => (local.position(), committed),
             None => (local.durable(), LogPosition::ZERO),
         };
+        let steps = local.settings().steps;
         let mut forms = SentForms::default();
         for (copy, subscriber) in &mut self.subscribers {
             let format = subscriber.format(log.format());
-            while !subscriber.copying && subscriber.sent < upto && subscriber.has_credit() {
-                let records = match log.tail_after(subscriber.sent, upto) {
-                    Some(records) => records,
-                    None => match read_after(local, context, subscriber.sent) {
-                        Ok(records) => records,
-                        Err(error) => {
-                            // It subscribes again when a pulse shows what it lacks.
-                            log.cannot_feed(local, *copy, subscriber.sent, error)?;
-                            subscriber.credit = 0;
-                            break;
-                        }
-                    },
-                };
-                if records.is_empty() {
+            subscriber.held_back = false;
+            while !subscriber.copying && subscriber.sent < upto {
+                let Some(bytes_max) = subscriber.window.next_message(steps) else {
+                    subscriber.held_back = true;
                     break;
-                }
-                subscriber.sends(&records);
+                };
+                let records = match log.tail_after(subscriber.sent, upto, bytes_max) {
+                    Some(records) => records,
+                    None if !subscriber.window.is_below(self.share.bytes(steps)) => {
+                        subscriber.held_back = true;
+                        break;
+                    }
+                    None => {
+                        self.share.on_read(context.now, local.interval());
+                        match read_after(local, context, subscriber.sent) {
+                            Ok(records) => records,
+                            Err(error) => {
+                                // It subscribes again when a pulse shows what it lacks.
+                                log.cannot_feed(local, *copy, subscriber.sent, error)?;
+                                subscriber.window.close();
+                                break;
+                            }
+                        }
+                    }
+                };
+                let Some(last) = records.last() else {
+                    break;
+                };
+                subscriber.sent = last.record.pair;
+                subscriber.window.sends(&records);
                 let records = records.into_iter().map(|cached| forms.of(cached, format));
                 let records: Vec<SentRecord> = records.collect();
                 let message = Message::Records(Records {
@@ -312,8 +315,8 @@ fn read_after(
 ) -> Result<Vec<CachedRecord>, StoreError> {
     let (shard, generation) = (local.shard(), local.generation());
     let from = after.version.next();
-    let stored = context.stored;
-    let mut records = match stored.records(shard, generation, from, RECORDS_MESSAGE_BYTES_MAX) {
+    let bytes_max = local.settings().steps.records_bytes;
+    let mut records = match context.stored.records(shard, generation, from, bytes_max) {
         Ok(records) => records,
         // No full copy takes the place of what is not committed.
         Err(error) => {

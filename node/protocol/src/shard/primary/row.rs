@@ -90,6 +90,7 @@ impl Primary {
                 commit: local.committed().unwrap_or(LogPosition::ZERO),
                 stream: self.streams.stream_of(*copy),
                 beacon,
+                held_back_after: self.streams.held_back_after(*copy),
             };
             out.push(Effect::Send {
                 to: copy.node,

@@ -349,8 +349,11 @@ impl Secondary {
         let subscription = &mut self.subscription;
         let primary = subscription.primary();
         let streams = subscription.phase() == Phase::Streaming;
+        // What the primary holds back is not lost: it comes upon the acknowledgement below.
+        let held_back_after = pulse.held_back_after.filter(|_| !local.is_staging());
+        let sent = held_back_after.unwrap_or(pulse.position);
         // A primary forgets the stream of a copy that a row left out, though the copy may never hear of that row.
-        let missing = (pulse.position > local.received() && local.is_at_rest())
+        let missing = (sent > local.received() && local.is_at_rest())
             || pulse.stream != subscription.stream();
         let missing = missing && subscription.is_stalled(local.interval(), context.now);
         if !streams || missing || local.is_staging() {
