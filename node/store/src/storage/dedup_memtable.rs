@@ -350,10 +350,10 @@ impl Tails {
                     puts = true;
                 }
                 StoreChange::PutMeta(meta) if meta.live.generation == live => {}
-                // What the log is to tell may not leave it.
+                // What the log is to tell may not leave it. Without a tail this round may set a mark.
                 StoreChange::TrimLog { generation, upto } if *generation == live => {
                     let tail = self.of.get(&batch.shard);
-                    if tail.is_some_and(|tail| *upto > tail.mark) {
+                    if tail.is_none_or(|tail| *upto > tail.mark) {
                         return false;
                     }
                 }
@@ -423,9 +423,12 @@ impl Tail {
         self.entry_bytes -= gone.map_or(0, |gone| gone.bytes());
     }
 
-    fn ends_with(&mut self, record: &EncodedRecord, limits: &Limits) {
-        self.end = record.pair.version;
-        self.log_bytes += record.bytes.len();
+    /// The entries of these records are all told at the last one. A mark between two of them would pass entries that are not flushed.
+    fn ends_with(&mut self, records: &[&EncodedRecord], limits: &Limits) {
+        for record in records {
+            self.end = record.pair.version;
+            self.log_bytes += record.bytes.len();
+        }
         if self.half.is_none() && self.end.0 - self.mark.0 >= limits.records / 2 {
             self.half = Some((self.end, self.log_bytes));
         }
@@ -443,9 +446,7 @@ impl Tail {
         let Some(first) = appended.first() else {
             return;
         };
-        for record in &appended {
-            self.ends_with(record, limits);
-        }
+        self.ends_with(&appended, limits);
         for change in &batch.changes {
             let StoreChange::PutDedup { id, entry, .. } = change else {
                 continue;
@@ -469,7 +470,7 @@ impl Tail {
             if encoded.pair.version != self.end.next() {
                 self.damage = Some(damaged("records before it are missing, or cannot be read"));
             }
-            self.ends_with(encoded, limits);
+            self.ends_with(&[encoded], limits);
             match Record::decode(&encoded.bytes) {
                 Ok((record, _)) => {
                     for (id, entry) in record.dedup_after() {

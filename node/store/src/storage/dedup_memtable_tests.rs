@@ -20,8 +20,6 @@ struct Model {
     family: BTreeMap<RequestId, DedupEntry>,
     mark: Option<Version>,
     base: Version,
-    /// Where the log ended before the round.
-    durable: Version,
     dedup_memtable: DedupMemtable,
     /// What the tests are there to see.
     passes: usize,
@@ -50,8 +48,9 @@ impl Dice {
 impl Model {
     fn changes(&mut self, dice: &mut Dice) -> Vec<StoreChange> {
         match dice.below(20) {
-            0..12 => self.history.put("key", "value"),
-            12..17 => self.expire(dice),
+            0..12 => self.record(dice),
+            // As a secondary takes them.
+            12..17 => (0..4).flat_map(|_| self.record(dice)).collect(),
             17 => {
                 // A repair: an entry that no record of its batch tells.
                 let some = self.truth.iter().nth(dice.below(self.truth.len().max(1)));
@@ -63,7 +62,7 @@ impl Model {
                 some.map(put).into_iter().collect()
             }
             _ => {
-                let length = self.durable.0 - self.base.0;
+                let length = self.history.position().version.0 - self.base.0;
                 self.base = Version(self.base.0 + dice.below(length as usize + 1) as u64);
                 vec![StoreChange::TrimLog {
                     generation: 0,
@@ -71,6 +70,19 @@ impl Model {
                 }]
             }
         }
+    }
+
+    fn record(&mut self, dice: &mut Dice) -> Vec<StoreChange> {
+        let changes = match dice.below(17) {
+            0..12 => self.history.put("key", "value"),
+            _ => self.expire(dice),
+        };
+        for change in &changes {
+            if let StoreChange::PutDedup { id, entry, .. } = change {
+                put(&mut self.truth, *id, entry.clone());
+            }
+        }
+        changes
     }
 
     fn expire(&mut self, dice: &mut Dice) -> Vec<StoreChange> {
@@ -98,20 +110,11 @@ impl Model {
 
     /// Several batches with one write, as the writer does it.
     fn round(&mut self, number: u64, dice: &mut Dice) {
-        self.durable = self.history.position().version;
         let batches: Vec<Batch> = (0..1 + dice.below(4))
-            .map(|_| {
-                let changes = self.changes(dice);
-                for change in &changes {
-                    if let StoreChange::PutDedup { id, entry, .. } = change {
-                        put(&mut self.truth, *id, entry.clone());
-                    }
-                }
-                Batch {
-                    shard: SHARD,
-                    number,
-                    changes,
-                }
+            .map(|_| Batch {
+                shard: SHARD,
+                number,
+                changes: self.changes(dice),
             })
             .collect();
         let dedup_flush = self.dedup_memtable.dedup_flush(batches.iter(), true);
@@ -183,7 +186,6 @@ fn nothing_is_lost_between_log_memory_and_family() {
             family: BTreeMap::new(),
             mark: None,
             base: Version(0),
-            durable: Version(0),
             dedup_memtable: dedup_memtable(),
             passes: 0,
         };

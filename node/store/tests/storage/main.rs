@@ -3,6 +3,7 @@
 mod contract;
 mod crash;
 mod damage;
+mod dedup;
 mod dropped;
 mod full_disk;
 mod journal;
