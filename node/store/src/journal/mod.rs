@@ -86,20 +86,21 @@ impl Journal {
         self.next
     }
 
-    /// Writes the next frame, durable when it returns, and gives the mark after it. It counts only with [`Journal::advance`]: until then
-    /// the next one takes its place, though a start may find it.
+    /// Writes the next frame, durable when it returns, and gives the mark after it. After an error the next one takes its place, though
+    /// a start may find it.
     pub fn write(&mut self, payload: &[u8]) -> io::Result<Mark> {
+        let after = self.try_frame(payload)?;
+        self.reached.write(self.next.number);
+        (self.next, self.tried) = (after, false);
+        Ok(after)
+    }
+
+    fn try_frame(&mut self, payload: &[u8]) -> io::Result<Mark> {
         let head = Head::of(self.next.number, payload)?;
         self.tried = true;
         let parts = [&head.encode(self.next.salt)[..], payload];
         self.files[self.next.file].write_synced(self.next.offset, &parts)?;
         Ok(self.next.after(&head))
-    }
-
-    /// The frame that was written last counts; `to` is what that call gave.
-    pub fn advance(&mut self, to: Mark) {
-        self.reached.write(self.next.number);
-        (self.next, self.tried) = (to, false);
     }
 
     /// Shows that the disk takes a synced write, and takes no room for it.

@@ -97,7 +97,6 @@ impl Written {
     fn add(&mut self, payload: Vec<u8>) {
         self.turn_if_full();
         self.taken = self.journal.write(&payload).unwrap();
-        self.journal.advance(self.taken);
         self.frames.push(payload);
     }
 
@@ -127,8 +126,8 @@ fn a_power_cut_at_any_moment_takes_no_frame_but_the_one_being_written() {
                 4 => written.journal.shrink(written.flushed).unwrap(),
                 5 => written.journal.probe().unwrap(),
                 6 => {
-                    // The store refuses it.
-                    written.journal.write(&payload(dice)).unwrap();
+                    // It lands, and its sync fails.
+                    written.journal.try_frame(&payload(dice)).unwrap();
                     written.add(payload(dice));
                 }
                 7..=9 => {

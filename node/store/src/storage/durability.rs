@@ -144,7 +144,6 @@ impl Database {
         self.make_way()?;
         let mark = journal.write(self.batch_of(&out).data());
         let mark = mark.map_err(|e| journal_failure(&e))?;
-        journal.advance(mark);
         if self.deferred.append(out, mark) {
             // Else it would take its memory beside the next one. It is durable anyway: the next round is told of a refusal.
             let _ = self.drain();
