@@ -45,7 +45,7 @@ impl Dead {
         known.to = range.to.max(std::mem::take(&mut known.to));
     }
 
-    fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.0.lock().is_empty()
     }
 

@@ -79,7 +79,7 @@ impl Gauge {
     }
 
     /// Takes in what the disk says. True: it is full.
-    fn set(&self, room: Room) -> bool {
+    pub fn set(&self, room: Room) -> bool {
         let reserve = self.reserve_bytes.min(room.total / 8);
         let until = match self.full.load(Relaxed) {
             true => Share::FULL_NO_MORE,

@@ -5,6 +5,7 @@
 
 use super::Sorted;
 use super::layer::Layer;
+use crate::journal::Mark;
 use crate::panics::Panics;
 use crate::storage::durability::failure;
 use crate::storage::keys::{self, Family, KeyRange};
@@ -22,6 +23,9 @@ const LOOK: Duration = Duration::from_secs(1);
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 /// RocksDB gets so much at once, which stays in the processor's cache.
 const BATCH_BYTES: usize = 64 * 1024;
+
+/// Takes a piece of a layer, and with the last one its mark.
+type Write<'a> = &'a mut dyn FnMut(WriteBatch, Option<Mark>) -> Result<(), WriteFailure>;
 
 #[derive(Debug, Default)]
 pub(super) struct Drain {
@@ -158,7 +162,15 @@ impl Database {
     }
 
     fn write_probe(&self) -> Result<(), WriteFailure> {
-        let taken = self.write_to_memory(self.or_probe(WriteBatch::default()), None);
+        self.write_piece(self.or_probe(WriteBatch::default()), None)
+    }
+
+    pub(super) fn write_piece(
+        &self,
+        piece: WriteBatch,
+        mark: Option<Mark>,
+    ) -> Result<(), WriteFailure> {
+        let taken = self.write_to_memory(piece, mark);
         taken.map_err(|error| failure(&error))
     }
 
@@ -181,7 +193,7 @@ impl Database {
 
     fn write_layers(&self) -> Result<(), WriteFailure> {
         while let Some((old, was_young)) = self.deferred.next_to_drain() {
-            self.write_layer(&old).map_err(|error| failure(&error))?;
+            self.write_layer(&old, &mut |piece, mark| self.write_piece(piece, mark))?;
             self.deferred.is_drained();
             if was_young {
                 break;
@@ -190,14 +202,19 @@ impl Database {
         Ok(())
     }
 
-    fn write_layer(&self, layer: &Layer) -> Result<(), rocksdb::Error> {
+    pub(super) fn write_layer(&self, layer: &Layer, write: Write<'_>) -> Result<(), WriteFailure> {
+        let sorted = |(shard, family)| Some((family, layer.sorted(shard, family)?));
+        let tables = Vec::from_iter(layer.tables().filter_map(sorted));
         let mut out = new_batch();
-        for (shard, family) in layer.tables() {
-            if let Some(sorted) = layer.sorted(shard, family) {
-                self.write_table(family, &sorted, &mut out)?;
-            }
+        for (family, sorted) in &tables {
+            self.write_table(*family, sorted, &mut out, write)?;
         }
-        self.write_to_memory(out, layer.mark)
+        write(out, layer.mark)?;
+        // Only now: what is noted is compacted once, and without its deletion that gives no room.
+        for (family, sorted) in &tables {
+            self.note_dead(*family, sorted);
+        }
+        Ok(())
     }
 
     /// Leaves the rest in `out`.
@@ -206,25 +223,31 @@ impl Database {
         family: Family,
         sorted: &Sorted,
         out: &mut WriteBatch,
-    ) -> Result<(), rocksdb::Error> {
+        write: Write<'_>,
+    ) -> Result<(), WriteFailure> {
         let handle = self.family(family);
         for range in sorted.deleted() {
             out.delete_range_cf(handle, &range.from, &range.to);
-            self.dead.note(family, range.clone());
         }
         for (key, value) in sorted.entries() {
             match value {
                 Some(value) => out.put_cf(handle, key, value),
-                None => {
-                    out.delete_cf(handle, key);
-                    self.note_deleted(family, key);
-                }
+                None => out.delete_cf(handle, key),
             }
             if out.size_in_bytes() >= BATCH_BYTES {
-                self.write_to_memory(std::mem::replace(out, new_batch()), None)?;
+                write(std::mem::replace(out, new_batch()), None)?;
             }
         }
         Ok(())
+    }
+
+    fn note_dead(&self, family: Family, sorted: &Sorted) {
+        for range in sorted.deleted() {
+            self.dead.note(family, range.clone());
+        }
+        for (key, _) in sorted.entries().filter(|(_, value)| value.is_none()) {
+            self.note_deleted(family, key);
+        }
     }
 
     pub(in crate::storage) fn note_deleted(&self, family: Family, key: &[u8]) {

@@ -6,6 +6,8 @@ use crate::storage::changes::Changes;
 use crate::storage::keys::{self, Family, KeyRange};
 use crate::storage::open::{Database, Options};
 use crate::storage::reader::{Frozen, Order};
+use crate::storage::room::Room;
+use crate::storage::writer::WriteFailure;
 use bytes::Bytes;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -14,19 +16,22 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use understudy_proto::ShardId;
+use understudy_proto::failure::Reason;
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::store::Stored;
 
 const SHARD: ShardId = ShardId(5);
 const SHARDS: [ShardId; 2] = [SHARD, ShardId(6)];
 const FAMILIES: [Family; 2] = [Family::Objects, Family::Dedup];
+/// It counts only once a test tells the gauge of a disk.
+const RESERVE_BYTES: u64 = 1 << 20;
 
 /// With a journal. Without a [`Drainer`] it is left as a kill leaves it.
 fn open(folder: &Path) -> Database {
     let options = Options {
         cache_bytes: 8 << 20,
         write_buffer_bytes: 1 << 20,
-        reserve_bytes: 0,
+        reserve_bytes: RESERVE_BYTES,
         ..Options::default()
     };
     let database = Database::open(folder, &options).unwrap();
@@ -288,4 +293,114 @@ fn tables_never_lie_over_a_snapshot_that_is_newer_than_they_are() {
             }
         });
     assert!(tables[0].1.is_empty());
+}
+
+fn assert_has(database: &Database, model: &Model, dice: &mut ChaCha8Rng) {
+    for shard in SHARDS {
+        assert_is(&database.frozen(shard, &FAMILIES), model, dice);
+    }
+}
+
+/// Some changes at random, and values that take several pieces of a drain.
+fn write_pieces(database: &Database, model: &mut Model, dice: &mut ChaCha8Rng) {
+    write(database, |changes| {
+        (0..20).for_each(|_| change_both(changes, model, dice));
+    });
+    for (shard, family) in SHARDS.into_iter().zip(FAMILIES) {
+        write(database, |changes| {
+            for at in [3, 11, 19].map(|number| key(shard, number)) {
+                let value = Bytes::from(vec![dice.random::<u8>(); 35_000]);
+                changes.put(family, &at, value.clone());
+                model.insert((family, at), value);
+            }
+        });
+    }
+}
+
+#[test]
+fn a_kill_between_two_pieces_of_a_drain_loses_nothing_though_the_first_were_flushed() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut dice, mut model) = (ChaCha8Rng::seed_from_u64(2), Model::new());
+    for flushed in [1, 2, 1, 2] {
+        let database = open(folder.path());
+        assert_has(&database, &model, &mut dice);
+        write_pieces(&database, &mut model, &mut dice);
+        let (old, _) = database.deferred.next_to_drain().unwrap();
+        write_pieces(&database, &mut model, &mut dice);
+        let mut pieces = 0;
+        let drained = database.write_layer(&old, &mut |piece, mark| {
+            if pieces == flushed {
+                let (reason, message) = (Reason::StorageFailed, "killed".into());
+                return Err(WriteFailure { reason, message });
+            }
+            pieces += 1;
+            database.write_piece(piece, mark)
+        });
+        assert_eq!(drained.unwrap_err().message, "killed");
+        database.flush(true).unwrap();
+        assert_has(&database, &model, &mut dice);
+    }
+    assert_has(&open(folder.path()), &model, &mut dice);
+}
+
+/// The files of the journal are open and take frames, while RocksDB cannot make a table.
+#[test]
+fn a_drain_that_rocksdb_refuses_stops_the_journal_and_loses_nothing() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut dice, mut model) = (ChaCha8Rng::seed_from_u64(3), Model::new());
+    let database = open(folder.path());
+    let (store, away) = (database.folder.clone(), folder.path().join("away"));
+    database.flush(true).unwrap();
+    write(&database, |it| change_both(it, &mut model, &mut dice));
+    database.drain().unwrap();
+    write_pieces(&database, &mut model, &mut dice);
+    std::fs::rename(&store, &away).unwrap();
+    database.flush(true).unwrap_err();
+    std::fs::rename(&away, &store).unwrap();
+
+    let refusal = database.drain().unwrap_err();
+    assert_eq!(refusal.reason, Reason::StorageFailed);
+    let mut late = Changes::default();
+    late.put(Family::Objects, &key(SHARD, 3), "late".into());
+    assert_eq!(database.sync(late, database.feature_level()), Err(refusal));
+    assert_has(&database, &model, &mut dice);
+    drop(database);
+    assert_has(&open(folder.path()), &model, &mut dice);
+}
+
+#[test]
+fn on_a_disk_with_little_room_rocksdb_gets_each_round_before_the_next() {
+    let folder = tempfile::tempdir().unwrap();
+    let database = open(folder.path());
+    for (number, reserves, is_drained) in [(1, 2, false), (2, 1, true), (3, 0, true), (4, 2, false)]
+    {
+        let (free, total) = (reserves * RESERVE_BYTES, 100 * RESERVE_BYTES);
+        database.gauge.set(Room { free, total });
+        for at in [key(SHARD, number), key(SHARD, 0)] {
+            write(&database, |it| it.put(Family::Objects, &at, Bytes::new()));
+        }
+        let objects = database.family(Family::Objects);
+        let stored = database.db.get_cf(objects, key(SHARD, number)).unwrap();
+        assert_eq!(stored.is_some(), is_drained, "{number}");
+    }
+}
+
+/// Who makes room compacts a range once. Before RocksDB has the deletion, that gives nothing.
+#[test]
+fn what_died_is_noted_only_when_rocksdb_has_its_deletion() {
+    let deletions: [fn(&mut Changes); 2] = [
+        |changes| changes.delete(Family::Objects, &key(SHARD, 1)),
+        |changes| changes.delete_range(Family::Log, keys::of_shard(SHARD)),
+    ];
+    for deletion in deletions {
+        let folder = tempfile::tempdir().unwrap();
+        let database = open(folder.path());
+        write(&database, deletion);
+        let (old, _) = database.deferred.next_to_drain().unwrap();
+        let drained = database.write_layer(&old, &mut |piece, mark| {
+            assert!(database.dead.is_empty());
+            database.write_piece(piece, mark)
+        });
+        assert!(drained.is_ok() && !database.dead.is_empty());
+    }
 }
