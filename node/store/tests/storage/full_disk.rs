@@ -1,13 +1,15 @@
 //! A disk that is really full: a small file system of its own, where the machine lets us mount one.
 
-use crate::world::{Node, SHARD, batch, copied, open, puts, small};
+use crate::world::{Node, SHARD, batch, clock, copied, open, puts, small, submitter};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 use understudy_protocol::features::FeatureLevel;
-use understudy_protocol::store::{StoreChange, Stored};
-use understudy_store::storage::{Database, Hook, Options, Stage, State};
+use understudy_protocol::store::{Room, StoreChange, Stored};
+use understudy_protocol::time::Instant;
+use understudy_store::storage::{Clock, Database, Hook, Options, Report, Stage, State, Writer};
 
 /// A file system of so many MiB in memory; unmounted when dropped.
 struct SmallDisk(tempfile::TempDir);
@@ -287,4 +289,102 @@ fn a_store_that_was_killed_with_its_memory_full_opens_on_a_full_disk(level: Feat
     disk.fill(200_000);
     let records = open(&disk.data()).records(SHARD, 0, 1.into(), usize::MAX);
     assert!(records.unwrap() == history.records);
+}
+
+/// The disk has room for rounds, and none for the table that RocksDB makes of its memory when ten minutes have passed.
+#[test]
+fn rounds_wait_while_rocksdb_alone_has_no_room() {
+    let Some(disk) = SmallDisk::mount(64) else {
+        return;
+    };
+    let database = opened(&disk.data(), &small(), FeatureLevel::KNOWN);
+    let (now, passed_us) = (clock(), Arc::new(AtomicU64::new(0)));
+    let ahead_us = passed_us.clone();
+    let clock: Clock = Arc::new(move || Instant(now().0 + ahead_us.load(Relaxed)));
+    let writer = Writer::start(database.clone(), clock);
+    let (submitter, reports) = submitter(&writer);
+    let node = Node {
+        submitter,
+        reports,
+        writer,
+    };
+    let (mut history, mut batches) = puts(SHARD, 0);
+    batches.push(batch(
+        SHARD,
+        2,
+        history.put("large", noise(1)[..600_000].to_vec()),
+    ));
+    // With it the journal takes the room for all that follow.
+    batches.push(batch(SHARD, 3, history.put("small", "value")));
+    for (number, written) in (1..).zip(batches) {
+        node.submitter.submit(vec![written]).unwrap();
+        node.wait_persisted(SHARD, number);
+    }
+    let filler = disk.fill(500_000);
+    passed_us.store(600_000_000, Relaxed);
+
+    let waits = |number: &u64| {
+        let written = batch(SHARD, *number, history.put("small", number.to_string()));
+        node.submitter.submit(vec![written]).unwrap();
+        // The thread that drains asks RocksDB once a second.
+        std::thread::sleep(Duration::from_millis(100));
+        loop {
+            match node.reports.recv_timeout(Duration::from_secs(1)) {
+                Ok(Report::Persisted(_)) => return false,
+                Err(_) if node.writer.state() != State::Writing => return true,
+                _ => {}
+            }
+        }
+    };
+    let waiting = (4..200).find(waits).expect("a round is refused");
+    assert_eq!(node.writer.state(), State::Full);
+    let records = |of: &Database| of.records(SHARD, 0, 1.into(), usize::MAX).unwrap();
+    let reported = &history.records[..history.records.len() - 1];
+    assert!(records(&database).starts_with(reported));
+    assert!(records(&open(copied(&disk.data()).path())).starts_with(reported));
+    std::fs::remove_file(filler).unwrap();
+    node.wait_persisted(SHARD, waiting);
+    assert!(records(&open(copied(&disk.data()).path())) == history.records);
+}
+
+/// More goes through the store than the disk has left, beside flushes, compactions and a journal that is made shorter.
+#[test]
+fn a_kill_loses_nothing_while_a_tight_disk_is_drained_and_tidied_up() {
+    const RESERVE: u64 = 16 << 20;
+    let Some(disk) = SmallDisk::mount(128) else {
+        return;
+    };
+    let options = Options {
+        reserve_bytes: RESERVE,
+        ..small()
+    };
+    disk.fill(2 * RESERVE);
+    let (database, node) = started(&disk.data(), &options, FeatureLevel::KNOWN);
+    let (mut history, batches) = puts(SHARD, 0);
+    node.submitter.submit(batches).unwrap();
+    let noise = noise(1);
+    for number in 2..=800_u64 {
+        let value = noise[number as usize * 1_000..][..30_000].to_vec();
+        let mut changes = history.put(format!("k{}", number % 7), value);
+        let kept = number.saturating_sub(20);
+        changes.push(StoreChange::TrimLog {
+            generation: 0,
+            upto: kept.into(),
+        });
+        node.submitter
+            .submit(vec![batch(SHARD, number, changes)])
+            .unwrap();
+        node.wait_persisted(SHARD, number);
+        assert_ne!(database.room(), Room::Enough);
+        if number % 100 == 0 {
+            let folder = copied(&disk.data());
+            let killed = open(folder.path());
+            let records = killed.records(SHARD, 0, 1.into(), usize::MAX).unwrap();
+            assert!(records == history.records[kept as usize..]);
+            let objects = killed.objects_after(SHARD, 0, None, usize::MAX).unwrap();
+            assert!(objects.items == Vec::from_iter(history.objects.clone()));
+            let entries = killed.dedup_after(SHARD, 0, None, usize::MAX).unwrap();
+            assert_eq!(entries.items.len() as u64, number - 1);
+        }
+    }
 }
