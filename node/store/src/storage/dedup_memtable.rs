@@ -9,13 +9,14 @@
 //! A record that cannot be read again takes only its own entries with it. Its copy is damaged then, but may be the only one and serve, and
 //! a request that it does not know would run again.
 
-use super::by_request::ByRequest;
+mod tail;
+
 use parking_lot::RwLock;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use tail::Tail;
 use understudy_proto::{ClientId, RequestId, Sequence, ShardId, Version};
 use understudy_protocol::dedup::DedupEntry;
-use understudy_protocol::outcome::{OpResult, Outcome};
-use understudy_protocol::record::{EncodedRecord, Record};
+use understudy_protocol::record::EncodedRecord;
 use understudy_protocol::store::{Batch, Generation, StoreChange, StoreError};
 
 /// How much is left to the logs. Beyond it entries are flushed.
@@ -35,8 +36,6 @@ const LIMITS: Limits = Limits {
     log_bytes: 128 * 1024 * 1024,
 };
 
-/// What an entry takes in memory beside its outcome.
-const ENTRY_HEAD_BYTES: usize = 240;
 /// An outcome may hold what was read. Beyond so many bytes it is flushed at once.
 const OUTCOME_BYTES_MAX: usize = 1_024;
 
@@ -56,34 +55,6 @@ struct Tails {
     /// Of all of them.
     entry_bytes: usize,
     log_bytes: usize,
-}
-
-/// What the end of one copy's log tells.
-#[derive(Debug)]
-struct Tail {
-    generation: Generation,
-    /// What the log tells up to here is flushed.
-    mark: Version,
-    end: Version,
-    /// Of the records in between.
-    log_bytes: usize,
-    /// Where the log ended when it was half as far from the mark as it may be, and what its records took. What was told up
-    /// to there is flushed next.
-    half: Option<(Version, usize)>,
-    entries: ByRequest<RecentEntry>,
-    entry_bytes: usize,
-    /// Not all of the log could be read again.
-    damage: Option<StoreError>,
-}
-
-#[derive(Clone, Debug)]
-struct RecentEntry {
-    /// `None`: there is none any more.
-    entry: Option<DedupEntry>,
-    /// The log ended here when it was told.
-    at: Version,
-    /// The family may have another one.
-    shadows: bool,
 }
 
 /// What a round writes of entries, and what has to be noted once it is durable.
@@ -365,147 +336,6 @@ impl Tails {
     }
 }
 
-impl Tail {
-    fn new(generation: Generation, mark: Version) -> Tail {
-        Tail {
-            generation,
-            mark,
-            end: mark,
-            log_bytes: 0,
-            half: None,
-            entries: ByRequest::default(),
-            entry_bytes: 0,
-            damage: None,
-        }
-    }
-
-    /// Up to where entries are to be flushed, when the mark lies too far behind.
-    fn due(&self, limits: &Limits) -> Option<Version> {
-        let is_long = self.end.0 - self.mark.0 >= limits.records;
-        is_long.then(|| self.half.map_or(self.end, |(half, _)| half))
-    }
-
-    /// What was told up to here is flushed.
-    fn is_flushed(&mut self, upto: Version) {
-        if upto == self.mark {
-            return;
-        }
-        let mut flushed = 0;
-        self.entries.retain(|told| {
-            let stays = told.at > upto;
-            flushed += if stays { 0 } else { told.bytes() };
-            stays
-        });
-        self.entry_bytes -= flushed;
-        self.log_bytes = match self.half.take() {
-            Some((half, bytes)) if half == upto => self.log_bytes - bytes,
-            _ => 0,
-        };
-        self.mark = upto;
-    }
-
-    /// `shadows`: the family may have an entry of the request.
-    fn tell(&mut self, id: RequestId, entry: Option<DedupEntry>, shadows: bool) {
-        let told = RecentEntry {
-            entry: entry.map(alone),
-            at: self.end,
-            shadows,
-        };
-        let known = self.entries.get(id).map(|known| known.shadows);
-        let gone = match known {
-            Some(false) if told.entry.is_none() => self.entries.remove(id),
-            _ => {
-                let shadows = known.unwrap_or(told.shadows);
-                self.entry_bytes += told.bytes();
-                self.entries.insert(id, RecentEntry { shadows, ..told })
-            }
-        };
-        self.entry_bytes -= gone.map_or(0, |gone| gone.bytes());
-    }
-
-    /// The entries of these records are all told at the last one. A mark between two of them would pass entries that are not flushed.
-    fn ends_with(&mut self, records: &[&EncodedRecord], limits: &Limits) {
-        for record in records {
-            self.end = record.pair.version;
-            self.log_bytes += record.bytes.len();
-        }
-        if self.half.is_none() && self.end.0 - self.mark.0 >= limits.records / 2 {
-            self.half = Some((self.end, self.log_bytes));
-        }
-    }
-
-    /// Takes in what the records of a durable batch tell.
-    fn note(&mut self, batch: &Batch, limits: &Limits) {
-        let appended = batch.changes.iter().filter_map(|change| match change {
-            StoreChange::AppendRecord { record, .. } => Some(record),
-            _ => None,
-        });
-        // Records before the mark tell nothing: there was no tail yet.
-        let appended = appended.filter(|record| record.pair.version > self.mark);
-        let appended: Vec<&EncodedRecord> = appended.collect();
-        let Some(first) = appended.first() else {
-            return;
-        };
-        self.ends_with(&appended, limits);
-        for change in &batch.changes {
-            let StoreChange::PutDedup { id, entry, .. } = change else {
-                continue;
-            };
-            let record = entry.as_ref().and_then(|entry| {
-                let at = entry.pair.version.0.checked_sub(first.pair.version.0)?;
-                appended.get(usize::try_from(at).ok()?)
-            });
-            // A request runs only when nothing is known of it. Number 0 is no request.
-            let is_first =
-                id.sequence > Sequence(0) && record.is_some_and(|record| record.is_new_request());
-            self.tell(*id, entry.clone(), !is_first);
-        }
-    }
-
-    /// Takes in some records after its end. False: there are none.
-    fn read(&mut self, records: &[EncodedRecord], limits: &Limits) -> bool {
-        for encoded in records {
-            let damaged =
-                |what: &str| StoreError::Corrupt(format!("record {}: {what}", encoded.pair));
-            if encoded.pair.version != self.end.next() {
-                self.damage = Some(damaged("records before it are missing, or cannot be read"));
-            }
-            self.ends_with(&[encoded], limits);
-            match Record::decode(&encoded.bytes) {
-                Ok((record, _)) => {
-                    for (id, entry) in record.dedup_after() {
-                        // Some of it may have been flushed.
-                        self.tell(id, entry, true);
-                    }
-                }
-                Err(error) => self.damage = Some(damaged(error.0)),
-            }
-        }
-        !records.is_empty()
-    }
-}
-
-impl RecentEntry {
-    fn bytes(&self) -> usize {
-        let outcome = self.entry.as_ref().map_or(0, |entry| entry.outcome.size());
-        ENTRY_HEAD_BYTES + outcome
-    }
-}
-
-/// The entry without the record, or the whole message, whose bytes its outcome shares.
-fn alone(entry: DedupEntry) -> DedupEntry {
-    let shares = match &entry.outcome {
-        Outcome::Applied(results) => results
-            .iter()
-            .any(|result| matches!(result, OpResult::Object(Some(_)))),
-        _ => false,
-    };
-    if !shares {
-        return entry;
-    }
-    DedupEntry::decode(entry.encode()).expect("what was just encoded is read")
-}
-
 /// The generation and the first record of a batch that tells entries.
 fn first_told(batch: &Batch) -> Option<(GenerationOf, Version)> {
     let told = batch.changes.iter().find_map(|change| match change {
@@ -521,5 +351,4 @@ fn first_told(batch: &Batch) -> Option<(GenerationOf, Version)> {
 }
 
 #[cfg(test)]
-#[path = "dedup_memtable_tests.rs"]
 mod tests;

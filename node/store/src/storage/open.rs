@@ -14,6 +14,12 @@
 //!
 //! A store is made beside and renamed, so that a folder without RocksDB's own files is damage and never a fresh store.
 
+mod error;
+mod folder;
+
+pub use error::OpenError;
+pub(super) use error::{from_rocksdb, io_error, unfit};
+
 use super::changes::Changes;
 use super::damage;
 use super::dedup_memtable::DedupMemtable;
@@ -25,18 +31,17 @@ use super::recent_objects::RecentObjects;
 use super::reclaim::Dead;
 use super::room::Gauge;
 use super::tuning::{DEFAULT_FAMILY, Memory, db_options, families};
-use crate::wal::{self, Unfit};
+use crate::wal;
 use bytes::Bytes;
+use folder::{create, lock, look_inside};
 use parking_lot::Mutex;
-use rocksdb::{Cache, DB, WriteBufferManager, WriteOptions};
+use rocksdb::{Cache, DB, WriteBufferManager};
 use std::fmt;
 use std::fs::{self, File};
-use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use understudy_proto::failure::Reason;
 use understudy_proto::{StoreId, Version};
-use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::store::Meta;
 
 /// What an operator may set.
@@ -76,9 +81,6 @@ const DEFERRED_BYTES_MAX: usize = 16 * MIB;
 /// Of a log that is read again for its dedup entries, at once.
 const READ_AGAIN_BYTES: usize = MIB;
 
-/// How the names of stores that were set aside begin.
-const ASIDE: &str = "store.damaged-";
-
 /// One open store. Reads go to it directly (`reader.rs`), writes through the one [`super::Writer`].
 pub struct Database {
     pub(super) db: DB,
@@ -110,55 +112,6 @@ impl fmt::Debug for Database {
     }
 }
 
-/// Why a store does not open.
-#[derive(Debug)]
-pub enum OpenError {
-    /// Another process has it open.
-    Locked {
-        folder: PathBuf,
-        holder: String,
-    },
-    /// It may hold what this version does not know.
-    Format {
-        found: u32,
-    },
-    /// Its files were made for another store id.
-    Other {
-        found: StoreId,
-        wanted: StoreId,
-    },
-    /// What is there is not what was written. The store is set aside and its copies are rebuilt, never shorter.
-    Damaged(String),
-    Io(String),
-}
-
-impl fmt::Display for OpenError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            OpenError::Locked { folder, holder } => write!(
-                f,
-                "the data folder {} is in use by another process ({holder}); a folder belongs to one node",
-                folder.display()
-            ),
-            OpenError::Format { found } => write!(
-                f,
-                "the store has format {found}, and this version reads up to {}: the cluster has risen to feature level {found}, from \
-                 which there is no way back; start the newer version",
-                FeatureLevel::KNOWN
-            ),
-            OpenError::Other { found, wanted } => write!(
-                f,
-                "the files of the store are those of store {found}, and the folder's CLUSTER names {wanted}: \
-                 restore or mount the whole data folder, or start with an empty one"
-            ),
-            OpenError::Damaged(what) => write!(f, "the store is damaged: {what}"),
-            OpenError::Io(what) => write!(f, "the store cannot be opened: {what}"),
-        }
-    }
-}
-
-impl std::error::Error for OpenError {}
-
 impl Database {
     /// Opens the store of a data folder, and creates it when the folder never had one.
     pub fn open(data: &Path, options: &Options) -> Result<Database, OpenError> {
@@ -174,15 +127,6 @@ impl Database {
         database.check_format()?;
         database.read_marks()?;
         Ok(database)
-    }
-
-    /// Whether the folder has a store, sound or not. A link whose volume is not mounted is one, too.
-    pub fn exists(data: &Path) -> Result<bool, OpenError> {
-        match fs::symlink_metadata(data.join("store")) {
-            Ok(_) => Ok(true),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            Err(error) => Err(io_error("look for the store", &error)),
-        }
     }
 
     /// Marks a new store with its id. Files of another id were put here by somebody, from a backup or by a mount: what
@@ -207,33 +151,6 @@ impl Database {
             }),
             None => Err(OpenError::Damaged("its id is none".into())),
         }
-    }
-
-    /// The stores that were set aside, by name.
-    pub fn set_aside_before(data: &Path) -> Result<Vec<PathBuf>, OpenError> {
-        let listed = fs::read_dir(data).and_then(|entries| entries.collect::<io::Result<Vec<_>>>());
-        let listed = listed.map_err(|e| io_error("list the data folder", &e))?;
-        let is_one = |entry: &fs::DirEntry| entry.file_name().to_string_lossy().starts_with(ASIDE);
-        let mut places: Vec<PathBuf> = listed
-            .iter()
-            .filter(|e| is_one(e))
-            .map(|e| e.path())
-            .collect();
-        places.sort_unstable();
-        Ok(places)
-    }
-
-    /// Moves a store that does not open out of the way and names its new place. The next [`Database::open`] makes an empty
-    /// one; the caller draws a new store id first, because what the old one promised is forgotten with it.
-    pub fn set_aside(data: &Path) -> Result<PathBuf, OpenError> {
-        let _lock = lock(data)?;
-        let free = (1..).map(|n| data.join(format!("{ASIDE}{n}")));
-        let place = free.into_iter().find(|place| !place.exists());
-        let place = place.expect("the numbers do not end");
-        fs::rename(data.join("store"), &place)
-            .and_then(|()| sync_folder(data))
-            .map_err(|e| io_error("set the store aside", &e))?;
-        Ok(place)
     }
 
     pub(super) fn family(&self, family: Family) -> &rocksdb::ColumnFamily {
@@ -293,82 +210,6 @@ impl Database {
     }
 }
 
-/// Admits one process. The file tells who holds it, for the other's message.
-fn lock(data: &Path) -> Result<File, OpenError> {
-    let path = data.join("store.lock");
-    let mut file = File::options()
-        .create(true)
-        .read(true)
-        .write(true)
-        .truncate(false)
-        .open(&path)
-        .map_err(|e| io_error("open the lock file", &e))?;
-    match rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => {}
-        Err(rustix::io::Errno::WOULDBLOCK) => {
-            return Err(OpenError::Locked {
-                folder: data.to_path_buf(),
-                holder: fs::read_to_string(&path).unwrap_or_default(),
-            });
-        }
-        Err(error) => return Err(io_error("lock the data folder", &error.into())),
-    }
-    // On a full disk the other's message does not tell who holds it.
-    let _ = file
-        .set_len(0)
-        .and_then(|()| write!(file, "pid {}", std::process::id()));
-    Ok(file)
-}
-
-/// A folder without anything in it, or a link to nowhere, is no damaged store: its volume is not mounted.
-fn look_inside(folder: &Path) -> Result<(), OpenError> {
-    let mut entries = fs::read_dir(folder)
-        .map_err(|e| io_error("look into the store; is its volume mounted?", &e))?;
-    match entries.next() {
-        Some(_) => Ok(()),
-        None => Err(OpenError::Io(
-            "its folder is empty; mount its volume, or remove the folder if the store is lost"
-                .into(),
-        )),
-    }
-}
-
-/// Makes an empty store beside and renames it, so that it exists whole or not at all.
-fn create(data: &Path, folder: &Path, options: &Options) -> Result<(), OpenError> {
-    let beside = data.join("store.creating");
-    let result = (|| {
-        if beside.exists() {
-            fs::remove_dir_all(&beside)?;
-        }
-        fs::create_dir(&beside)
-    })();
-    result.map_err(|e| io_error("begin a store", &e))?;
-    write_format(&beside, options)?;
-    fs::rename(&beside, folder)
-        .and_then(|()| sync_folder(data))
-        .map_err(|e| io_error("complete a store", &e))
-}
-
-fn write_format(folder: &Path, options: &Options) -> Result<(), OpenError> {
-    let memory = Memory::new(options);
-    let mut db_options = db_options(options, &memory);
-    db_options.create_if_missing(true);
-    db_options.create_missing_column_families(true);
-    let families = families(&memory, true);
-    let db =
-        DB::open_cf_descriptors(&db_options, folder, families).map_err(|e| from_rocksdb(&e))?;
-    let meta = db.cf_handle(Family::Meta.name()).expect("it was just made");
-    let mut synced = WriteOptions::default();
-    synced.set_sync(true);
-    db.put_cf_opt(
-        meta,
-        keys::store(StoreKey::Format),
-        FeatureLevel::RELEASED.0.to_be_bytes(),
-        &synced,
-    )
-    .map_err(|e| from_rocksdb(&e))
-}
-
 fn open_folder(folder: &Path, options: &Options, lock: &File) -> Result<Database, OpenError> {
     let logs = wal::mend(folder).map_err(unfit)?;
     let memory = Memory::new(options);
@@ -426,99 +267,5 @@ fn check_families(options: &rocksdb::Options, folder: &Path) -> Result<(), OpenE
     )))
 }
 
-fn sync_folder(folder: &Path) -> io::Result<()> {
-    File::open(folder)?.sync_all()
-}
-
-pub(super) fn io_error(doing: &str, error: &io::Error) -> OpenError {
-    OpenError::Io(format!("{doing}: {error}"))
-}
-
-pub(super) fn unfit(why: Unfit) -> OpenError {
-    match why {
-        Unfit::Damaged(why) => OpenError::Damaged(why),
-        Unfit::Io(error) => io_error("put its journal or RocksDB's log in order", &error),
-    }
-}
-
-pub(super) fn from_rocksdb(error: &rocksdb::Error) -> OpenError {
-    match error.kind() {
-        // A missing file is reported as an I/O error or as an argument.
-        rocksdb::ErrorKind::Corruption | rocksdb::ErrorKind::InvalidArgument => {
-            OpenError::Damaged(error.to_string())
-        }
-        _ if error.to_string().contains("No such file") => OpenError::Damaged(error.to_string()),
-        _ => OpenError::Io(error.to_string()),
-    }
-}
-
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use understudy_proto::{ClientId, Epoch, LogPosition, RequestId, Sequence, ShardId};
-    use understudy_protocol::object::{LastWrite, Object};
-    use understudy_protocol::store::{Batch, StoreChange};
-
-    /// Of the objects, with those that are being flushed.
-    fn entries_in_memory(database: &Database) -> u64 {
-        let objects = database.family(Family::Objects);
-        let count = |name: &str| database.db.property_int_value_cf(objects, name).unwrap();
-        let names = [
-            "rocksdb.num-entries-active-mem-table",
-            "rocksdb.num-entries-imm-mem-tables",
-        ];
-        names.into_iter().filter_map(count).sum()
-    }
-
-    #[test]
-    fn a_start_reads_nothing_of_dropped_copies_from_memory() {
-        let folder = tempfile::tempdir().unwrap();
-        let options = Options {
-            reserve_bytes: 0,
-            ..Options::default()
-        };
-        let database = Database::open(folder.path(), &options).unwrap();
-        let write = |number, changes| {
-            let shard = ShardId(5);
-            let batch = Batch {
-                shard,
-                number,
-                changes,
-            };
-            database.repair(&batch).unwrap();
-        };
-        let last = LastWrite {
-            pair: LogPosition::new(1, 1),
-            request: RequestId {
-                client: ClientId(1),
-                sequence: Sequence(1),
-            },
-        };
-        let object = Object::plain(Bytes::from_static(b"v"), last);
-        let put = |number: u32| StoreChange::PutObject {
-            generation: 0,
-            key: Bytes::copy_from_slice(&number.to_be_bytes()),
-            object: Some(object.clone()),
-        };
-        write(1, (0..1_000).map(put).collect());
-        let promise = Meta {
-            promise: Epoch(2),
-            ..Meta::empty()
-        };
-        write(
-            2,
-            vec![
-                StoreChange::DropCopy,
-                StoreChange::PutMeta(Box::new(promise)),
-            ],
-        );
-        assert!(entries_in_memory(&database) >= 1_000);
-        drop(database);
-        let database = Database::open(folder.path(), &options).unwrap();
-        let began = std::time::Instant::now();
-        while entries_in_memory(&database) > 0 {
-            assert!(began.elapsed().as_secs() < 60, "it is not flushed");
-            std::thread::yield_now();
-        }
-    }
-}
+mod tests;

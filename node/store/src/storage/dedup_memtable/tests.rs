@@ -1,5 +1,6 @@
 //! Requests, expiries, repairs, trims and kills in random order: memory and family together always tell what the records told.
 
+use super::tail::ENTRY_HEAD_BYTES;
 use super::*;
 use understudy_protocol::record::expiry::ClientExpiry;
 use understudy_protocol::testing::History;
