@@ -6,7 +6,8 @@
 //! - `open` makes and opens a store, with the options in `tuning`; `keys` lists all that is stored.
 //! - What is written waits in `queue`, no faster than `pace` allows, and `commit` turns it into `changes` of keys, which
 //!   `durability` syncs. `deferred` keeps them until RocksDB gets them in bulk. `progress` counts.
-//! - `reader` reads. `recent_objects` and `dedup_memtable` have what need not be read, or written, at once.
+//! - `reader` reads. `recent_objects` and `dedup_memtable` have what need not be read, or written, at once. `before_mark` completes
+//!   the dedup entries of older formats.
 //! - `saved` reads a copy as it is at one moment, for backups; `subscribed` and `large_files` what subscribers get of it.
 //! - `room` says who may still write on a full disk, `reclaim` makes room, and `damage` is about a store with an unreadable block.
 //!
@@ -18,6 +19,7 @@ pub mod reader;
 pub mod room;
 pub mod writer;
 
+mod before_mark;
 mod by_request;
 mod changes;
 mod commit;

@@ -189,6 +189,7 @@ impl Database {
             // The logs brought it back into memory, and every copy is read now.
             self.begin_flush();
         }
+        self.flush_before_marks(&marks);
         for ((shard, generation), mark) in marks {
             let records = self.readable_records(shard, generation, READ_AGAIN_BYTES);
             self.dedup_memtable

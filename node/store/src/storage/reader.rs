@@ -26,7 +26,7 @@ use understudy_protocol::record::EncodedRecord;
 use understudy_protocol::store::{Page, StoreError};
 
 impl Database {
-    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+    pub(super) fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let found = self.find(family, key);
         found.map_err(|e| read_error(family, key, &e))
     }
