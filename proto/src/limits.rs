@@ -158,9 +158,9 @@ pub const RECORDS_MESSAGE_MAX: usize = 4_096;
 pub const RECORDS_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 /// Records that were sent to a copy and not acknowledged yet; the primary waits.
 pub const STREAM_CREDIT_BYTES: u64 = 8 * 1024 * 1024;
-/// The same for records that are read from the store, for copies that catch up. The shards of a data thread share it.
+/// The same for records that are read from the store, for copies that catch up. The streams of a data thread to one node share it.
 pub const CATCH_UP_BYTES: u64 = 8 * 1024 * 1024;
-/// The least share of a shard, and what a copy gets before its first acknowledgement.
+/// The least share of a stream, and about what a copy gets before its first acknowledgement.
 pub const CATCH_UP_STEP_BYTES: usize = 64 * 1024;
 /// Objects compared in one page.
 pub const SCRUB_PAGE_BYTES: usize = 64 * 1024;

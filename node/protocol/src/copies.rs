@@ -15,7 +15,7 @@ use crate::ticks::Ticks;
 use crate::time::{Duration, Instant};
 use crate::writers::{WriterShares, Writers};
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::{Epoch, ProcessId, ShardId};
+use understudy_proto::{Epoch, NodeId, ProcessId, ShardId};
 
 /// The copies, each with what was last told of it.
 #[derive(Debug)]
@@ -30,9 +30,33 @@ pub struct Copies {
     writers: Writers,
     /// The deltas that each shard makes, if it makes any.
     delta_scans: BTreeMap<ShardId, usize>,
-    /// The shards that read records from the store for copies that catch up.
-    feeding_from_store: BTreeSet<ShardId>,
+    catch_ups: CatchUps,
     ticks: Ticks,
+}
+
+/// The streams that have records from the store under way. Those to one node share what may be (`shard/primary/window.rs`).
+#[derive(Default, Debug)]
+struct CatchUps {
+    nodes: BTreeMap<ShardId, Vec<NodeId>>,
+    streams: BTreeMap<NodeId, usize>,
+}
+
+impl CatchUps {
+    fn note(&mut self, shard: ShardId, nodes: Vec<NodeId>) {
+        if nodes == self.nodes.get(&shard).map_or(&[][..], Vec::as_slice) {
+            return;
+        }
+        for node in self.nodes.remove(&shard).unwrap_or_default() {
+            self.streams.entry(node).and_modify(|streams| *streams -= 1);
+        }
+        for node in &nodes {
+            *self.streams.entry(*node).or_default() += 1;
+        }
+        self.streams.retain(|_, streams| *streams > 0);
+        if !nodes.is_empty() {
+            self.nodes.insert(shard, nodes);
+        }
+    }
 }
 
 /// What a step came to. The notices come first: a lease must not be claimed later than the process acts.
@@ -76,7 +100,7 @@ impl Copies {
             changed: BTreeSet::new(),
             writers: Writers::default(),
             delta_scans: BTreeMap::new(),
-            feeding_from_store: BTreeSet::new(),
+            catch_ups: CatchUps::default(),
             ticks: Ticks::default(),
         }
     }
@@ -139,7 +163,7 @@ impl Copies {
         self.asks.remove(&shard);
         self.changed.remove(&shard);
         self.delta_scans.remove(&shard);
-        self.feeding_from_store.remove(&shard);
+        self.catch_ups.note(shard, Vec::new());
         self.ticks.forget(shard);
     }
 
@@ -220,17 +244,11 @@ impl Copies {
         };
         let before = (usual && !self.changed.contains(&shard)).then(|| report(shard, replica));
         let delta_scans: usize = self.delta_scans.values().sum();
-        let fed = self.feeding_from_store.contains(&shard);
-        replica.set_elsewhere(
-            delta_scans - self.delta_scans.get(&shard).unwrap_or(&0),
-            self.feeding_from_store.len() - usize::from(fed),
-        );
+        let delta_scans = delta_scans - self.delta_scans.get(&shard).unwrap_or(&0);
+        replica.set_elsewhere(delta_scans, &self.catch_ups.streams);
         replica.step(context, input, &mut out.effects);
-        match (fed, replica.feeds_from_store(context.now)) {
-            (false, true) => _ = self.feeding_from_store.insert(shard),
-            (true, false) => _ = self.feeding_from_store.remove(&shard),
-            _ => {}
-        }
+        self.catch_ups
+            .note(shard, replica.fed_from_store().collect());
         match replica.delta_scans() {
             0 => self.delta_scans.remove(&shard),
             delta_scans => self.delta_scans.insert(shard, delta_scans),

@@ -49,6 +49,7 @@ pub fn encode(shard: ShardId, message: Message) -> v1::PeerMessage {
             base: Some(log_position(m.base)),
             delta_since: m.delta_since.map(log_position),
             whole_records: m.whole,
+            waits_for_held_back: m.waits_for_held_back,
         }),
         Message::Branch(m) => Kind::Branch(v1::Branch {
             epoch: m.epoch.0,
@@ -210,6 +211,7 @@ pub fn decode(from: CopyId, message: v1::PeerMessage) -> Result<(ShardId, Messag
             base: to_log_position(m.base),
             delta_since: m.delta_since.map(|since| to_log_position(Some(since))),
             whole: m.whole_records,
+            waits_for_held_back: m.waits_for_held_back,
         }),
         Kind::Branch(m) => Message::Branch(Branch {
             epoch: Epoch(m.epoch),

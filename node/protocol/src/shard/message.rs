@@ -68,6 +68,8 @@ pub struct Subscribe {
     pub delta_since: Option<LogPosition>,
     /// What was sent came to another record here: the copy wants records as they are logged.
     pub whole: bool,
+    /// The copy knows [`Pulse::held_back_after`].
+    pub waits_for_held_back: bool,
 }
 
 /// From a primary: how the copy's log relates to the primary's, and what comes next.

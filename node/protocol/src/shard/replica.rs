@@ -16,6 +16,7 @@ use crate::shard::effect::{
 };
 use crate::store::{Saved, StoreError};
 use crate::time::{Duration, Instant};
+use std::collections::BTreeMap;
 use understudy_proto::{Epoch, NodeId, ProcessId, Revision, ShardId};
 
 /// One copy of one shard.
@@ -68,10 +69,11 @@ impl Replica {
         self.local.breaks(error, now);
     }
 
-    /// Of the other shards that are driven together with this one: how many deltas they make, and how many feed a copy from the store.
-    pub fn set_elsewhere(&mut self, delta_scans: usize, feeding_from_store: usize) {
+    /// How many deltas the other shards make that are driven together with this one. And how many of all of them have records from the
+    /// store under way to each node.
+    pub fn set_elsewhere(&mut self, delta_scans: usize, shares: &BTreeMap<NodeId, usize>) {
         if let Role::Primary(primary) = &mut self.role {
-            primary.set_elsewhere(delta_scans, feeding_from_store);
+            primary.set_elsewhere(delta_scans, shares);
         }
     }
 

@@ -14,7 +14,7 @@ use crate::time::{Duration, Instant};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use understudy_proto::failure::Failure;
-use understudy_proto::{CopyId, Epoch, LogPosition, RequestId, Revision};
+use understudy_proto::{CopyId, Epoch, LogPosition, NodeId, RequestId, Revision};
 
 impl Replica {
     /// Reads what is visible here: lazy what is durable, in_sync what is committed. The caller checks the lease again before it
@@ -174,10 +174,10 @@ impl Replica {
         self.as_primary().map_or(0, |primary| primary.delta_scans())
     }
 
-    /// Whether records were lately read from the store for a copy that catches up.
-    pub fn feeds_from_store(&self, now: Instant) -> bool {
-        self.as_primary()
-            .is_some_and(|primary| primary.feeds_from_store(now))
+    /// The nodes to which records from the store are under way, in the order of their ids.
+    pub fn fed_from_store(&self) -> impl Iterator<Item = NodeId> {
+        let primary = self.as_primary().into_iter();
+        primary.flat_map(|primary| primary.fed_from_store())
     }
 
     /// Whether the lease from the witnesses holds, for the epoch in which this process is primary.

@@ -1,12 +1,13 @@
-//! An empty node catches up on many shards, over one ordered connection that is slower than the primary.
+//! Flow control: copies catch up over ordered connections that are slow or long.
 
-use crate::process::{Process, process, put, row, settings};
+use crate::process::{Process, SHARD, process, put, row, settings};
 use std::collections::VecDeque;
-use understudy_proto::{NodeId, ShardId};
+use understudy_proto::{CopyId, NodeId, ShardId};
 use understudy_protocol::record::sent::SentRecord;
 use understudy_protocol::shard::effect::Input;
 use understudy_protocol::shard::message::Message;
 use understudy_protocol::shard::{Settings, Steps};
+use understudy_protocol::store::Room;
 use understudy_protocol::time::{Duration, Instant};
 
 const SHARDS: u64 = 8;
@@ -18,6 +19,7 @@ const SHARED: u64 = 128 * VALUE as u64;
 /// One direction of the connection.
 struct Link {
     from: NodeId,
+    to: NodeId,
     delay: Duration,
     bytes_per_second: u64,
     /// Each with the time at which it arrives.
@@ -25,6 +27,8 @@ struct Link {
     busy_until: Instant,
     carried: u64,
     most_under_way: u64,
+    /// The copy is of a release that does not read what a pulse holds back.
+    earlier_release: bool,
 }
 
 fn bytes_of(message: &Message) -> u64 {
@@ -35,20 +39,31 @@ fn bytes_of(message: &Message) -> u64 {
 }
 
 impl Link {
-    fn new(from: NodeId, delay: Duration, bytes_per_second: u64) -> Link {
+    fn new(from: NodeId, to: NodeId, delay: Duration, bytes_per_second: u64) -> Link {
         Link {
             from,
+            to,
             delay,
             bytes_per_second,
             messages: VecDeque::new(),
             busy_until: Instant::ZERO,
             carried: 0,
             most_under_way: 0,
+            earlier_release: false,
         }
     }
 
     fn carry(&mut self, sender: &mut Process, receiver: &mut Process) {
-        for (shard, message) in sender.outbox.drain(..) {
+        let (mine, others) = sender.outbox.drain(..).partition(|(to, ..)| *to == self.to);
+        sender.outbox = others;
+        for (_, shard, mut message) in mine {
+            match &mut message {
+                Message::Pulse(pulse) if self.earlier_release => pulse.held_back_after = None,
+                Message::Subscribe(subscribe) if self.earlier_release => {
+                    subscribe.waits_for_held_back = false;
+                }
+                _ => {}
+            }
             let bytes = bytes_of(&message);
             let takes = Duration::from_millis(1_000).scale(bytes, self.bytes_per_second);
             self.busy_until = self.busy_until.max(sender.now) + takes;
@@ -65,66 +80,203 @@ impl Link {
     }
 }
 
-/// The way to the copy once that has everything, and the bytes of the logs.
-fn catch_up(delay: Duration, bytes_per_second: u64) -> (Link, u64) {
-    let settings = Settings {
-        log_bytes: u64::MAX / 8,
-        log_age: Duration::from_millis(3_600_000),
-        delta_records_min: u64::MAX,
-        steps: Steps {
-            records_bytes: STEP,
-            catch_up_bytes: SHARED,
-            ..Steps::default()
-        },
-        ..settings()
+/// A primary on node 1, and other nodes with the links to them and back.
+struct Nodes {
+    primary: Process,
+    others: Vec<(Process, Link, Link)>,
+    sequence: u64,
+}
+
+const FAST: u64 = 100_000_000;
+const LARGE: usize = 10_000;
+
+fn copy_of(other: usize) -> CopyId {
+    process(other as u64 + 2, 1).copy()
+}
+
+impl Nodes {
+    fn new(others: usize, steps: Steps, round_trip_ms: u64, bytes_per_second: u64) -> Nodes {
+        let settings = Settings {
+            log_bytes: 4 << 20,
+            log_age: Duration::from_millis(3_600_000),
+            delta_records_min: u64::MAX,
+            buffers_records: true,
+            steps,
+            ..settings()
+        };
+        let (me, delay) = (process(1, 1), Duration::from_millis(round_trip_ms / 2));
+        let other = |other: usize| {
+            let id = process(other as u64 + 2, 1);
+            (
+                Process::with(id, settings.clone()),
+                Link::new(me.node, id.node, delay, bytes_per_second),
+                Link::new(id.node, me.node, delay, bytes_per_second),
+            )
+        };
+        Nodes {
+            primary: Process::with(me, settings.clone()),
+            others: (0..others).map(other).collect(),
+            sequence: 0,
+        }
+    }
+
+    fn write(&mut self, shard: ShardId, times: u64, value: usize) {
+        for _ in 0..times {
+            self.sequence += 1;
+            self.primary.write(shard, self.sequence, vec![put(value)]);
+        }
+    }
+
+    /// The primary has the shard alone, and takes so many writes.
+    fn fill(&mut self, shard: ShardId, writes: u64, value: usize) {
+        self.primary.assign_of(shard, row(1, 1, process(1, 1), &[]));
+        self.write(shard, writes, value);
+    }
+
+    /// The next epoch has these other nodes.
+    fn place(&mut self, shard: ShardId, secondary: usize, joining: Option<usize>) {
+        let mut row = row(2, 2, process(1, 1), &[copy_of(secondary)]);
+        row.joining.extend(joining.map(copy_of));
+        self.primary.assign_of(shard, row.clone());
+        for other in joining.into_iter().chain([secondary]) {
+            self.others[other].0.assign_of(shard, row.clone());
+        }
+    }
+
+    fn pass_ms(&mut self, ms: u64) {
+        for _ in 0..ms / 10 {
+            self.primary.pass_10_ms();
+            for (other, there, back) in &mut self.others {
+                other.pass_10_ms();
+                there.carry(&mut self.primary, other);
+                back.carry(other, &mut self.primary);
+            }
+        }
+    }
+
+    /// How many records the first of the other nodes lacks.
+    fn lag(&self) -> u64 {
+        let end = |of: &Process| of.copies.get(SHARD).unwrap().report().durable.version.0;
+        end(&self.primary) - end(&self.others[0].0)
+    }
+
+    fn ms_to_catch_up(&mut self) -> u64 {
+        let mut ms = 0;
+        while self.lag() > 0 {
+            assert!(ms < 60_000, "the copy never catches up");
+            self.pass_ms(10);
+            ms += 10;
+        }
+        ms
+    }
+}
+
+/// An empty node is to get the logs of some shards, which only the primary's store has.
+fn with_empty_node(round_trip_ms: u64, bytes_per_second: u64) -> Nodes {
+    let steps = Steps {
+        records_bytes: STEP,
+        catch_up_bytes: SHARED,
+        ..Steps::default()
     };
-    let (me, other) = (process(1, 1), process(2, 1));
-    let mut primary = Process::with(me, settings.clone());
-    let mut copy = Process::with(other, settings);
-    let shards = || (1..=SHARDS).map(ShardId);
-    let mut logs = 0;
-    for shard in shards() {
-        // What an earlier epoch wrote is only in the store.
-        primary.assign_of(shard, row(1, 1, me, &[]));
-        (1..=RECORDS).for_each(|sequence| primary.write(shard, sequence, vec![put(VALUE)]));
-        primary.assign_of(shard, row(2, 2, me, &[other.copy()]));
-        copy.assign_of(shard, row(2, 2, me, &[other.copy()]));
-        logs += primary.log_bytes(shard);
+    let mut nodes = Nodes::new(1, steps, round_trip_ms, bytes_per_second);
+    for shard in (1..=SHARDS).map(ShardId) {
+        nodes.fill(shard, RECORDS, VALUE);
+        nodes.place(shard, 0, None);
     }
-    let mut there = Link::new(me.node, delay, bytes_per_second);
-    let mut back = Link::new(other.node, delay, bytes_per_second);
-    let end = |of: &Process, shard| of.copies.get(shard).unwrap().report().durable;
-    let give_up_at = primary.now + Duration::from_millis(120_000);
-    while shards().any(|shard| end(&copy, shard) != end(&primary, shard)) {
-        assert!(primary.now < give_up_at, "the copy never catches up");
-        primary.pass_10_ms();
-        copy.pass_10_ms();
-        there.carry(&mut primary, &mut copy);
-        back.carry(&mut copy, &mut primary);
-    }
-    (there, logs)
+    nodes
 }
 
 #[test]
 fn records_are_sent_about_once_however_long_they_are_on_their_way() {
-    for (delay_ms, bytes_per_second) in [(0, 200_000), (20, 2_000_000), (250, 2_000_000)] {
-        let (link, logs) = catch_up(Duration::from_millis(delay_ms), bytes_per_second);
+    for (round_trip_ms, bytes_per_second) in [(0, 200_000), (40, 2_000_000), (500, 2_000_000)] {
+        let mut nodes = with_empty_node(round_trip_ms, bytes_per_second);
+        nodes.pass_ms(40_000);
+        let of = |process: &Process| -> u64 {
+            let logs = (1..=SHARDS).map(|shard| process.log_bytes(ShardId(shard)));
+            logs.sum()
+        };
+        let (logs, (copy, there, _)) = (of(&nodes.primary), &nodes.others[0]);
+        assert_eq!(of(copy), logs);
         assert!(
-            link.carried <= logs + logs / 10,
-            "{} bytes for logs of {logs}, with {delay_ms} ms at {bytes_per_second} B/s",
-            link.carried
+            there.carried <= logs + logs / 10,
+            "{} bytes for logs of {logs}, with {round_trip_ms} ms at {bytes_per_second} B/s",
+            there.carried
         );
     }
 }
 
 #[test]
-fn all_shards_together_have_about_as_much_under_way_as_one_may() {
-    let (link, _) = catch_up(Duration::ZERO, 200_000);
+fn shards_share_a_link_that_takes_seconds_for_what_they_may_have_under_way() {
+    let under_way = [200_000, 100_000, 50_000, 25_000].map(|bytes_per_second| {
+        let mut nodes = with_empty_node(0, bytes_per_second);
+        nodes.pass_ms(40_000);
+        nodes.others[0].1.most_under_way
+    });
     // The last message of each shard passes its share by less than a step and a record.
     let most = SHARED + SHARDS * 2 * STEP as u64;
-    assert!(
-        (SHARED / 2..=most).contains(&link.most_under_way),
-        "{} bytes",
-        link.most_under_way
-    );
+    let is_about_shared = |bytes: &u64| (SHARED / 2..=most).contains(bytes);
+    assert!(under_way.iter().all(is_about_shared), "{under_way:?}");
+}
+
+#[test]
+fn a_distant_copy_of_an_earlier_release_keeps_up_with_writes() {
+    let lag = |round_trip_ms, earlier| {
+        let mut nodes = Nodes::new(1, Steps::default(), round_trip_ms, FAST);
+        let (_, there, back) = &mut nodes.others[0];
+        (there.earlier_release, back.earlier_release) = (earlier, earlier);
+        nodes.fill(SHARD, 0, LARGE);
+        nodes.place(SHARD, 0, None);
+        for _ in 0..250 {
+            nodes.write(SHARD, 1, LARGE);
+            nodes.pass_ms(40);
+        }
+        (
+            round_trip_ms,
+            earlier,
+            nodes.lag(),
+            nodes.others[0].1.carried,
+        )
+    };
+    let lags = [
+        lag(240, false),
+        lag(140, true),
+        lag(180, true),
+        lag(240, true),
+    ];
+    // What is written in a second.
+    assert!(lags.iter().all(|(_, _, lag, _)| *lag <= 25), "{lags:?}");
+}
+
+#[test]
+fn a_copy_whose_disk_has_room_again_catches_up_like_any_other() {
+    let [usual, after_short] = [Room::Enough, Room::Short { left: 20_000 }].map(|room| {
+        let mut nodes = Nodes::new(1, Steps::default(), 60, FAST);
+        nodes.fill(SHARD, 200, LARGE);
+        nodes.others[0].0.store.room = room;
+        nodes.place(SHARD, 0, None);
+        nodes.others[0].0.store.room = Room::Enough;
+        nodes.ms_to_catch_up()
+    });
+    assert!(after_short <= 4 * usual, "{after_short} ms, not {usual}");
+}
+
+#[test]
+fn a_node_with_a_full_disk_does_not_slow_a_full_copy_to_another_node() {
+    let [alone, beside] = [0, 128].map(|shards| {
+        let mut nodes = Nodes::new(2, Steps::default(), 0, FAST);
+        nodes.others[1].0.store.room = Room::Short { left: 1_000 };
+        nodes.fill(SHARD, 250, LARGE);
+        for shard in (100..100 + shards).map(ShardId) {
+            nodes.fill(shard, 1, VALUE);
+            nodes.place(shard, 1, None);
+        }
+        // The log is trimmed. The full copy brings all that is left of it, for the secondary lacks that.
+        nodes.pass_ms(2_000);
+        nodes.place(SHARD, 1, Some(0));
+        let ms = nodes.ms_to_catch_up();
+        let copy = nodes.others[0].0.copies.get(SHARD).unwrap();
+        assert_eq!(copy.log_view().generation, 1, "it came by a full copy");
+        ms
+    });
+    assert!(beside <= 4 * alone, "{beside} ms, not {alone}");
 }

@@ -39,8 +39,8 @@ pub struct Process {
     pub pulses: usize,
     /// Of the newest subscription.
     pub stream: u64,
-    /// All that was sent, until somebody takes it.
-    pub outbox: VecDeque<(ShardId, Message)>,
+    /// All that was sent, and to whom, until somebody takes it.
+    pub outbox: VecDeque<(NodeId, ShardId, Message)>,
 }
 
 pub fn process(node: u64, incarnation: u64) -> ProcessId {
@@ -129,14 +129,14 @@ impl Process {
         self.copies.step(&context, shard, input, &mut out);
         let mut notices = out.notices;
         for effect in out.effects {
-            if let Effect::Send { message, .. } = effect {
+            if let Effect::Send { to, message } = effect {
                 match &message {
                     Message::Records(records) => self.sent.extend(records.records.clone()),
                     Message::Pulse(_) => self.pulses += 1,
                     Message::Subscribe(subscribe) => self.stream = subscribe.stream,
                     _ => {}
                 }
-                self.outbox.push_back((shard, message));
+                self.outbox.push_back((to, shard, message));
             } else if let Effect::Persist(batch) = effect {
                 let number = batch.number;
                 self.batches += 1;
@@ -192,7 +192,7 @@ impl Process {
                 caller: Caller(sequence),
                 request,
                 copies: 0,
-                deadline: Instant(9_000_000),
+                deadline: self.now + Duration::from_millis(8_000),
                 consent: None,
             }),
         );
@@ -215,6 +215,7 @@ impl Process {
             base: LogPosition::ZERO,
             delta_since: delta.then_some(start),
             whole: false,
+            waits_for_held_back: true,
         });
         let from = copy.node;
         self.step_of(shard, Input::Message { from, message });

@@ -45,7 +45,7 @@ pub struct Steps {
     pub chunk_bytes: usize,
     /// A stream of records begins with about so many, and so many are read from the store at a time.
     pub records_bytes: usize,
-    /// So many of those from the store may be under way, of all shards that are driven together.
+    /// So many of those from the store may be under way to one node, of all shards that are driven together.
     pub catch_up_bytes: u64,
 }
 

@@ -55,7 +55,7 @@ impl Primary {
         };
         let since = subscribe.delta_since;
         self.scrubs.is_to_begin_anew(copy, since.is_none());
-        self.register(&subscribe, Feed::Chunks);
+        self.register(local, &subscribe, Feed::Chunks);
         let Some(since) = since else {
             self.joining.begins_anew(local, copy, out);
             self.streams.wait_for_chunk(copy, progress);
@@ -70,8 +70,9 @@ impl Primary {
         }
     }
 
-    fn register(&mut self, subscribe: &Subscribe, feed: Feed) {
-        self.streams.register(subscribe, feed);
+    fn register(&mut self, local: &LocalCopy, subscribe: &Subscribe, feed: Feed) {
+        self.streams
+            .register(subscribe, feed, local.settings().steps);
         self.tracker.on_subscribe(subscribe, feed);
     }
 
@@ -104,7 +105,7 @@ impl Primary {
         };
         let feed = match offer {
             Offer::Delta | Offer::Later => {
-                self.register(&subscribe, Feed::Chunks);
+                self.register(local, &subscribe, Feed::Chunks);
                 return self.advance_delta(local, context, copy, out);
             }
             Offer::RecordsForNow => Feed::RecordsForNow,
@@ -112,7 +113,7 @@ impl Primary {
         };
         self.deltas.forget(copy);
         if mode == BranchMode::Records {
-            self.register(&subscribe, feed);
+            self.register(local, &subscribe, feed);
         }
         if mode == BranchMode::Rebuild {
             self.tracker.on_begins_anew(copy);

@@ -68,7 +68,7 @@ use pulses::Pulses;
 use reconcile::Reconciler;
 use replication::Streams;
 use scrub::Scrubs;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use tracker::Tracker;
 use trim::Trimming;
 use understudy_proto::failure::{Failure, Reason};
@@ -213,14 +213,14 @@ impl Primary {
         self.deltas.under_way()
     }
 
-    /// Whether records were lately read from the store for a copy.
-    pub fn feeds_from_store(&self, now: Instant) -> bool {
-        self.streams.share.is_used(now)
+    /// The nodes to which records from the store are under way.
+    pub fn fed_from_store(&self) -> impl Iterator<Item = NodeId> {
+        self.streams.fed_from_store()
     }
 
-    pub fn set_elsewhere(&mut self, delta_scans: usize, feeding_from_store: usize) {
+    pub fn set_elsewhere(&mut self, delta_scans: usize, shares: &BTreeMap<NodeId, usize>) {
         self.deltas.set_elsewhere(delta_scans);
-        self.streams.share.set_elsewhere(feeding_from_store);
+        self.streams.set_shares(shares);
     }
 
     // ---- messages

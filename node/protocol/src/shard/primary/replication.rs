@@ -7,24 +7,25 @@
 use super::cached_record::{CachedRecord, SentForms};
 use super::given_back::GivenBack;
 use super::log::Log;
-use super::window::{CatchUpShare, Window};
+use super::window::Window;
 use crate::assignment::Assignment;
 use crate::policy::ReplicationFormat;
 use crate::record::sent::SentRecord;
 use crate::shard::effect::{Context, Effect};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::{LocalCopy, Steps};
 use crate::shard::message::{Ack, Echo, Message, NO_STREAM, Records, Subscribe};
 use crate::store::{CopyProgress, StoreError};
 use crate::time::Instant;
 use std::collections::BTreeMap;
-use understudy_proto::{CopyId, Epoch, LogPosition};
+use understudy_proto::{CopyId, Epoch, LogPosition, NodeId};
 
 #[derive(Debug, Default)]
 pub struct Streams {
     subscribers: BTreeMap<CopyId, Subscriber>,
     /// Who got the last chunk of a full copy.
     served: Option<CopyId>,
-    pub share: CatchUpShare,
+    /// How many streams to each node have records from the store under way, of all shards that are driven together.
+    shares: Vec<(NodeId, usize)>,
 }
 
 #[derive(Debug)]
@@ -61,19 +62,19 @@ pub enum Feed {
 }
 
 impl Subscriber {
-    fn new(subscribe: &Subscribe, feed: Feed) -> Subscriber {
-        let (copying, staging) = (feed == Feed::Chunks, subscribe.copying.is_some());
+    fn new(subscribe: &Subscribe, feed: Feed, window: Window) -> Subscriber {
+        let copying = feed == Feed::Chunks;
         Subscriber {
             stream: subscribe.stream,
             sent: subscribe.position,
-            window: Window::new(subscribe.credit, !staging),
+            window,
             held_back: false,
             copying,
             waits: None,
             heard: None,
             put_off: feed == Feed::RecordsForNow,
             whole: subscribe.whole,
-            staging,
+            staging: subscribe.copying.is_some(),
             given_back: GivenBack::default(),
         }
     }
@@ -101,8 +102,14 @@ impl Streams {
     }
 
     /// Feeds the copy on the stream of that subscription, from where it is.
-    pub fn register(&mut self, subscribe: &Subscribe, feed: Feed) {
-        let subscriber = Subscriber::new(subscribe, feed);
+    pub fn register(&mut self, subscribe: &Subscribe, feed: Feed, steps: Steps) {
+        let before = self.subscribers.get(&subscribe.copy).map(|s| &s.window);
+        let acknowledges = feed != Feed::Chunks && subscribe.copying.is_none();
+        let window = match acknowledges && subscribe.waits_for_held_back {
+            true => Window::probing(subscribe.credit, steps, before),
+            false => Window::new(subscribe.credit),
+        };
+        let subscriber = Subscriber::new(subscribe, feed, window);
         self.subscribers.insert(subscribe.copy, subscriber);
     }
 
@@ -129,6 +136,21 @@ impl Streams {
 
     pub fn stream_of(&self, copy: CopyId) -> u64 {
         self.subscribers.get(&copy).map_or(0, |s| s.stream)
+    }
+
+    /// The nodes to which records from the store are under way.
+    pub fn fed_from_store(&self) -> impl Iterator<Item = NodeId> {
+        let fed = self
+            .subscribers
+            .iter()
+            .filter(|(_, s)| s.window.has_share());
+        fed.map(|(copy, _)| copy.node)
+    }
+
+    pub fn set_shares(&mut self, shares: &BTreeMap<NodeId, usize>) {
+        self.shares.clear();
+        self.shares
+            .extend(shares.iter().map(|(node, streams)| (*node, *streams)));
     }
 
     /// The last record that the copy was sent, if the next ones wait for its acknowledgement.
@@ -245,30 +267,32 @@ impl Streams {
         let mut forms = SentForms::default();
         for (copy, subscriber) in &mut self.subscribers {
             let format = subscriber.format(log.format());
+            let shares = self.shares.iter().find(|(node, _)| *node == copy.node);
+            let streams = shares.map_or(0, |(_, streams)| *streams);
             subscriber.held_back = false;
             while !subscriber.copying && subscriber.sent < upto {
-                let Some(bytes_max) = subscriber.window.next_message(steps) else {
+                let Some(bytes_max) = subscriber.window.next_message() else {
                     subscriber.held_back = true;
                     break;
                 };
                 let records = match log.tail_after(subscriber.sent, upto, bytes_max) {
                     Some(records) => records,
-                    None if !subscriber.window.is_below(self.share.bytes(steps)) => {
+                    None if !subscriber.window.is_below_share(steps, streams) => {
                         subscriber.held_back = true;
                         break;
                     }
-                    None => {
-                        self.share.on_read(context.now, local.interval());
-                        match read_after(local, context, subscriber.sent) {
-                            Ok(records) => records,
-                            Err(error) => {
-                                // It subscribes again when a pulse shows what it lacks.
-                                log.cannot_feed(local, *copy, subscriber.sent, error)?;
-                                subscriber.window.close();
-                                break;
-                            }
+                    None => match read_after(local, context, subscriber.sent) {
+                        Ok(records) => {
+                            subscriber.window.were_read(&records);
+                            records
                         }
-                    }
+                        Err(error) => {
+                            // It subscribes again when a pulse shows what it lacks.
+                            log.cannot_feed(local, *copy, subscriber.sent, error)?;
+                            subscriber.window.close();
+                            break;
+                        }
+                    },
                 };
                 let Some(last) = records.last() else {
                     break;

@@ -3,21 +3,21 @@
 //! | the stream | may have under way |
 //! |---|---|
 //! | before its first acknowledgement | one step. The copy may have subscribed again by now, and then drops all of it |
-//! | of records that are read from the store | its share of what all such streams of the driver may have |
+//! | before it, if the stream before got none | nothing. The way is slow, and each repeated subscription would make it slower |
+//! | of records that are read from the store | its share of what all such streams from the driver to that node may have |
 //! | of the newest records | the copy's credit |
 //!
-//! All shards share one ordered connection to a node. Without the share, copies that catch up would fill it for seconds, and pulses and new
-//! records would wait behind them. A copy that is staging acknowledges nothing: it gets its share at once, and subscribes again for more.
+//! The last message may pass the bound. All shards share one ordered connection to a node. Without the share, copies that catch up would fill
+//! it for seconds, and pulses and new records would wait behind them.
+//!
+//! Two kinds of copies subscribe again for more, and so get no smaller first step: one that is staging, for it acknowledges nothing, and one
+//! of a version that takes what is held back for lost.
 
 use super::cached_record::CachedRecord;
 use crate::shard::local::Steps;
-use crate::time::{Duration, Instant};
 use std::collections::VecDeque;
 use understudy_proto::LogPosition;
 use understudy_proto::limits::RECORDS_MESSAGE_BYTES_MAX;
-
-/// A shard has a share for so many intervals after it last read from the store. So one whose copy is gone soon has none.
-const SHARE_INTERVALS: u64 = 10;
 
 #[derive(Debug)]
 pub struct Window {
@@ -26,17 +26,29 @@ pub struct Window {
     /// Positions with the bytes of their records.
     under_way: VecDeque<(LogPosition, u64)>,
     bytes: u64,
-    /// The first acknowledgement is still to come.
-    probing: bool,
+    /// Until the first acknowledgement: so many bytes may go.
+    first: Option<usize>,
+    /// The last record that was read from the store.
+    from_store: LogPosition,
 }
 
 impl Window {
-    pub fn new(credit: u64, acknowledges: bool) -> Window {
+    pub fn new(credit: u64) -> Window {
         Window {
             credit,
             under_way: VecDeque::new(),
             bytes: 0,
-            probing: acknowledges,
+            first: None,
+            from_store: LogPosition::ZERO,
+        }
+    }
+
+    /// It opens fully with the first acknowledgement. `before`: of the copy's last stream.
+    pub fn probing(credit: u64, steps: Steps, before: Option<&Window>) -> Window {
+        let is_repeated = before.is_some_and(|before| before.first.is_some());
+        Window {
+            first: Some(if is_repeated { 0 } else { steps.records_bytes }),
+            ..Window::new(credit)
         }
     }
 
@@ -51,21 +63,34 @@ impl Window {
 
     /// Whether an acknowledgement can make room.
     pub fn can_open(&self) -> bool {
-        self.credit > 0 && !self.is_empty()
+        self.credit > 0 && (self.first.is_some() || !self.is_empty())
     }
 
     /// The bytes of the next message of the newest records. `None`: it has to wait.
-    pub fn next_message(&self, steps: Steps) -> Option<usize> {
-        let (most, message) = match self.probing {
-            true => (steps.records_bytes as u64, steps.records_bytes),
-            false => (u64::MAX, RECORDS_MESSAGE_BYTES_MAX),
-        };
+    pub fn next_message(&self) -> Option<usize> {
+        let most = self.first.map_or(u64::MAX, |first| first as u64);
+        let message = self.first.unwrap_or(RECORDS_MESSAGE_BYTES_MAX);
         (self.bytes < self.credit.min(most)).then_some(message)
     }
 
-    /// Whether records may be read from the store for it.
-    pub fn is_below(&self, share: u64) -> bool {
-        self.bytes < share
+    /// Whether records may be read from the store for it, while so many streams to its node have some under way. The share is never less
+    /// than a step, so that all go on.
+    pub fn is_below_share(&self, steps: Steps, streams: usize) -> bool {
+        let share = steps.catch_up_bytes / streams.max(1) as u64;
+        self.bytes < share.max(steps.records_bytes as u64)
+    }
+
+    /// Whether records from the store are under way, or may be with the first acknowledgement. Else the first stream that gets one would
+    /// take all.
+    pub fn has_share(&self) -> bool {
+        let oldest = self.under_way.front();
+        self.first == Some(0) || oldest.is_some_and(|(pair, _)| *pair <= self.from_store)
+    }
+
+    pub fn were_read(&mut self, records: &[CachedRecord]) {
+        if let Some(last) = records.last() {
+            self.from_store = last.record.pair;
+        }
     }
 
     pub fn sends(&mut self, records: &[CachedRecord]) {
@@ -78,39 +103,11 @@ impl Window {
     }
 
     pub fn acknowledges(&mut self, position: LogPosition) {
-        self.probing = false;
+        self.first = None;
         let has = |(pair, _): &(LogPosition, u64)| *pair <= position;
         while self.under_way.front().is_some_and(has) {
             let (_, size) = self.under_way.pop_front().expect("it has a front");
             self.bytes -= size;
         }
-    }
-}
-
-/// A shard's part of what is read from the store for copies that catch up.
-#[derive(Debug, Default)]
-pub struct CatchUpShare {
-    /// So many other shards have one that are driven together with this one.
-    elsewhere: usize,
-    until: Instant,
-}
-
-impl CatchUpShare {
-    pub fn set_elsewhere(&mut self, shards: usize) {
-        self.elsewhere = shards;
-    }
-
-    /// Of each stream. Never less than a step, so that all go on.
-    pub fn bytes(&self, steps: Steps) -> u64 {
-        let share = steps.catch_up_bytes / (self.elsewhere as u64 + 1);
-        share.max(steps.records_bytes as u64)
-    }
-
-    pub fn on_read(&mut self, now: Instant, interval: Duration) {
-        self.until = now + interval.scale(SHARE_INTERVALS, 1);
-    }
-
-    pub fn is_used(&self, now: Instant) -> bool {
-        now < self.until
     }
 }

@@ -355,7 +355,8 @@ impl Secondary {
         // A primary forgets the stream of a copy that a row left out, though the copy may never hear of that row.
         let missing = (sent > local.received() && local.is_at_rest())
             || pulse.stream != subscription.stream();
-        let missing = missing && subscription.is_stalled(local.interval(), context.now);
+        let missing = (missing && subscription.is_stalled(local.interval(), context.now))
+            || (held_back_after.is_some() && subscription.has_more_credit(context));
         if !streams || missing || local.is_staging() {
             local.only_answer(context, primary, pulse.epoch, answer, out);
         }

@@ -43,6 +43,8 @@ pub struct Subscription {
     refuses_delta: bool,
     /// What was sent came to another record here: records are wanted as they are logged.
     whole: bool,
+    /// As the newest subscription told it.
+    credit: u64,
 }
 
 impl Subscription {
@@ -64,6 +66,7 @@ impl Subscription {
             again: 0,
             refuses_delta: false,
             whole: false,
+            credit: 0,
         };
         match local.is_staging() && !local.is_at_rest() {
             true => subscription.on_staged(local.emitted(), context.now),
@@ -132,6 +135,11 @@ impl Subscription {
         now.since(self.progress) > time
     }
 
+    /// Whether the disk has room for far more than the primary was told. Only another subscription tells it.
+    pub fn has_more_credit(&self, context: &Context<'_>) -> bool {
+        disk_space::credit(context.stored.room()) > 2 * self.credit
+    }
+
     // ---- what it says
 
     /// Asks the primary for what comes after this copy's position, under a new stream number.
@@ -149,6 +157,7 @@ impl Subscription {
         self.stream = local.next_stream();
         self.progress = context.now;
         self.phase = Phase::Subscribing;
+        self.credit = disk_space::credit(context.stored.room());
         let message = Message::Subscribe(Subscribe {
             epoch: self.epoch,
             stream: self.stream,
@@ -156,11 +165,12 @@ impl Subscription {
             position: resume_point.position,
             checksum: resume_point.checksum,
             epoch_starts: resume_point.epoch_starts,
-            credit: disk_space::credit(context.stored.room()),
+            credit: self.credit,
             copying: resume_point.copying,
             base: resume_point.base,
             delta_since: local.takes_delta_since(self.refuses_delta),
             whole: self.whole,
+            waits_for_held_back: true,
         });
         out.push(Effect::Send {
             to: self.primary,
