@@ -1,48 +1,42 @@
 //! Dedup entries that a store below format 10 may lack just before a mark (`dedup_memtable.rs`).
 //!
-//! Versions that write those formats can set the mark into the middle of a batch, and flush none of that batch's entries. The log still tells
-//! them. So a start compares the family `dedup` with the records before the mark, as far back as a batch can reach.
+//! Versions that write those formats can move the mark into the middle of a batch, and flush none of that batch's entries. The log still tells
+//! them. So a start compares the family `dedup` with the records before the mark. What is missing is kept in memory, and the next round writes it.
+//!
+//! Such a mark was moved by half of a full tail. So as many records lie after it, which the start reads anyway, and the batch began no
+//! further before it.
 
-use super::changes::Changes;
 use super::dedup_memtable::GenerationOf;
 use super::keys::{self, Family};
 use super::open::Database;
 use std::collections::BTreeMap;
-use understudy_proto::limits::{RECORDS_MESSAGE_BYTES_MAX, RECORDS_MESSAGE_MAX};
+use understudy_proto::limits::{RECORDS_MESSAGE_BYTES_MAX, STREAM_CREDIT_BYTES};
 use understudy_proto::{RequestId, Version};
 use understudy_protocol::dedup::DedupEntry;
 use understudy_protocol::features::Feature;
 use understudy_protocol::record::Record;
 use understudy_protocol::store::Stored;
 
-/// A batch has one message, and less than another that was buffered.
-const BATCH_RECORDS_MAX: usize = 2 * RECORDS_MESSAGE_MAX;
-const BATCH_BYTES_MAX: usize = 2 * RECORDS_MESSAGE_BYTES_MAX;
+/// Half of a full tail in those versions.
+const MOVED_BY: u64 = 2_048;
+/// No more is under way to a copy.
+const BATCH_BYTES_MAX: usize = STREAM_CREDIT_BYTES as usize + RECORDS_MESSAGE_BYTES_MAX;
 
 impl Database {
-    /// Writes what is missing. A store that cannot be written still opens: the next start tries again.
-    pub(super) fn flush_before_marks(&self, marks: &[(GenerationOf, Version)]) {
-        if self.feature_level().has(Feature::Journal) {
+    /// After the records behind the mark were read again.
+    pub(super) fn read_before_mark(&self, of: GenerationOf, mark: Version) {
+        let memtable = &self.dedup_memtable;
+        if self.feature_level().has(Feature::Journal) || memtable.records_after_mark(of) < MOVED_BY
+        {
             return;
         }
-        for ((shard, generation), mark) in marks {
-            let mut out = Changes::default();
-            for (id, entry) in self.told_upto((*shard, *generation), *mark) {
-                let key = keys::dedup(*shard, *generation, id);
-                let entry = entry.as_ref().map(DedupEntry::encode);
-                let stored = self.get(Family::Dedup, &key);
-                if stored.is_ok_and(|stored| stored != entry) {
-                    out.set(Family::Dedup, &key, entry);
-                }
-            }
-            if !out.is_empty()
-                && let Err(failure) = self.sync(out, self.feature_level())
-            {
-                let why = failure.message;
-                tracing::warn!(%shard, %why, "request ids that only the log has cannot be stored");
-                return;
-            }
-        }
+        let is_missing = |(id, entry): &(RequestId, Option<DedupEntry>)| {
+            let stored = || self.get(Family::Dedup, &keys::dedup(of.0, of.1, *id));
+            let told = || entry.as_ref().map(DedupEntry::encode);
+            memtable.get(of, *id).is_none() && stored().is_ok_and(|stored| stored != told())
+        };
+        let missing = self.told_upto(of, mark).into_iter().filter(is_missing);
+        memtable.were_not_flushed(of, missing.collect());
     }
 
     /// The last word of the records up to the mark on each request. It ends at one that is gone or cannot be read, for that may have
@@ -53,7 +47,7 @@ impl Database {
         mark: Version,
     ) -> BTreeMap<RequestId, Option<DedupEntry>> {
         let (mut told, mut bytes) = (BTreeMap::new(), 0);
-        for version in (1..=mark.0).rev().take(BATCH_RECORDS_MAX) {
+        for version in (mark.0.saturating_sub(MOVED_BY) + 1..=mark.0).rev() {
             let Ok(Some(encoded)) = self.record(shard, generation, Version(version)) else {
                 break;
             };
@@ -75,6 +69,7 @@ impl Database {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::storage::changes::Changes;
     use crate::storage::open::Options;
     use bytes::Bytes;
     use understudy_proto::ShardId;
@@ -104,7 +99,9 @@ mod tests {
         rise(&database, FeatureLevel(8));
         let mut history = History::new(SHARD);
         let start = history.start_epoch();
-        let puts = (0..100).flat_map(|_| history.put("key", "value")).collect();
+        let puts = (0..2_100)
+            .flat_map(|_| history.put("key", "value"))
+            .collect();
         for (number, changes) in [(1, start), (2, puts)] {
             let shard = SHARD;
             let batch = Batch {
@@ -115,7 +112,7 @@ mod tests {
             database.repair(&batch).unwrap();
         }
         let all = entries(&database);
-        assert_eq!(all.len(), 100);
+        assert_eq!(all.len(), 2_100);
 
         let mut passed = Changes::default();
         let mark = Bytes::copy_from_slice(&49u64.to_be_bytes());
@@ -125,8 +122,10 @@ mod tests {
 
         let database = open();
         assert_eq!(entries(&database), all);
-        // They are on the disk, for nobody looks before the mark from now on.
+        // This round writes them, for nobody looks before the mark from now on.
         rise(&database, FeatureLevel::KNOWN);
+        assert_eq!(entries(&database), all);
+        assert_eq!(database.dedup_memtable.len(), 2_100 - 48);
         drop(database);
         assert_eq!(entries(&open()), all);
     }

@@ -52,6 +52,8 @@ struct Tails {
     /// The generation that each copy's meta names. Without one it is the first.
     live: HashMap<ShardId, Generation>,
     of: BTreeMap<ShardId, Tail>,
+    /// Their tails have entries of records up to the mark, which the next round flushes.
+    overdue: BTreeSet<ShardId>,
     /// Of all of them.
     entry_bytes: usize,
     log_bytes: usize,
@@ -76,6 +78,7 @@ impl Default for Tails {
             limits: LIMITS,
             live: HashMap::new(),
             of: BTreeMap::new(),
+            overdue: BTreeSet::new(),
             entry_bytes: 0,
             log_bytes: 0,
         }
@@ -112,6 +115,10 @@ impl DedupMemtable {
             all_direct: is_probe || !tells && tails.of.is_empty(),
             ..DedupFlush::default()
         };
+        for shard in &tails.overdue {
+            let tail = &tails.of[shard];
+            dedup_flush.flush(*shard, tail, tail.mark, Some(tail.mark));
+        }
         if dedup_flush.all_direct {
             return dedup_flush;
         }
@@ -162,6 +169,9 @@ impl DedupMemtable {
     /// The round is durable.
     pub fn done<'a>(&self, dedup_flush: DedupFlush, batches: impl Iterator<Item = &'a Batch>) {
         let mut tails = self.0.write();
+        for shard in std::mem::take(&mut tails.overdue) {
+            tails.change(shard, |tail, _| tail.forget_upto(tail.mark));
+        }
         for ((shard, generation), mark) in &dedup_flush.marks {
             match mark {
                 None => tails.forget(*shard),
@@ -220,6 +230,25 @@ impl DedupMemtable {
         tails.entry_bytes += tail.entry_bytes;
         tails.log_bytes += tail.log_bytes;
         tails.of.insert(shard, tail);
+    }
+
+    pub fn records_after_mark(&self, of: GenerationOf) -> u64 {
+        let tails = self.0.read();
+        tails.at(of).map_or(0, |tail| tail.end.0 - tail.mark.0)
+    }
+
+    /// Records up to the mark tell these, and the family lacks them.
+    pub fn were_not_flushed(&self, of: GenerationOf, entries: Entries) {
+        let mut tails = self.0.write();
+        if entries.is_empty() || tails.at(of).is_none() {
+            return;
+        }
+        tails.overdue.insert(of.0);
+        tails.change(of.0, |tail, _| {
+            for (id, entry) in entries {
+                tail.tell(tail.mark, id, entry, true);
+            }
+        });
     }
 
     /// Why the entries of a copy are not all known.

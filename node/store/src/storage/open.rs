@@ -189,11 +189,11 @@ impl Database {
             // The logs brought it back into memory, and every copy is read now.
             self.begin_flush();
         }
-        self.flush_before_marks(&marks);
         for ((shard, generation), mark) in marks {
             let records = self.readable_records(shard, generation, READ_AGAIN_BYTES);
             self.dedup_memtable
                 .read_again((shard, generation), mark, records);
+            self.read_before_mark((shard, generation), mark);
         }
         Ok(())
     }

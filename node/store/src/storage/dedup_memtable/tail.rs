@@ -64,13 +64,7 @@ impl Tail {
         if upto == self.mark {
             return;
         }
-        let mut flushed = 0;
-        self.entries.retain(|told| {
-            let stays = told.at > upto;
-            flushed += if stays { 0 } else { told.bytes() };
-            stays
-        });
-        self.entry_bytes -= flushed;
+        self.forget_upto(upto);
         self.log_bytes = match self.half.take() {
             Some((half, bytes)) if half == upto => self.log_bytes - bytes,
             _ => 0,
@@ -78,11 +72,22 @@ impl Tail {
         self.mark = upto;
     }
 
+    /// Lets go of the entries that were told up to here.
+    pub fn forget_upto(&mut self, upto: Version) {
+        let mut flushed = 0;
+        self.entries.retain(|told| {
+            let stays = told.at > upto;
+            flushed += if stays { 0 } else { told.bytes() };
+            stays
+        });
+        self.entry_bytes -= flushed;
+    }
+
     /// `shadows`: the family may have an entry of the request.
-    fn tell(&mut self, id: RequestId, entry: Option<DedupEntry>, shadows: bool) {
+    pub fn tell(&mut self, at: Version, id: RequestId, entry: Option<DedupEntry>, shadows: bool) {
         let told = RecentEntry {
             entry: entry.map(alone),
-            at: self.end,
+            at,
             shadows,
         };
         let known = self.entries.get(id).map(|known| known.shadows);
@@ -132,7 +137,7 @@ impl Tail {
             // A request runs only when nothing is known of it. Number 0 is no request.
             let is_first =
                 id.sequence > Sequence(0) && record.is_some_and(|record| record.is_new_request());
-            self.tell(*id, entry.clone(), !is_first);
+            self.tell(self.end, *id, entry.clone(), !is_first);
         }
     }
 
@@ -149,7 +154,7 @@ impl Tail {
                 Ok((record, _)) => {
                     for (id, entry) in record.dedup_after() {
                         // Some of it may have been flushed.
-                        self.tell(id, entry, true);
+                        self.tell(self.end, id, entry, true);
                     }
                 }
                 Err(error) => self.damage = Some(damaged(error.0)),
