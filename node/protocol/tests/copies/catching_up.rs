@@ -74,7 +74,8 @@ impl Link {
         let under_way = self.messages.iter().map(|(.., message)| bytes_of(message));
         self.most_under_way = self.most_under_way.max(under_way.sum());
         let (from, now) = (self.from, sender.now);
-        while let Some((_, shard, message)) = self.messages.pop_front_if(|(at, ..)| *at <= now) {
+        let arrived = self.messages.partition_point(|(at, ..)| *at <= now);
+        for (_, shard, message) in self.messages.drain(..arrived) {
             receiver.step_of(shard, Input::Message { from, message });
         }
     }
