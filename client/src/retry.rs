@@ -82,6 +82,13 @@ impl Attempts {
         }
     }
 
+    /// Whether an attempt of a later round that ended with the call's time is worth noting. As a rule it was only cut short, and the attempt
+    /// before it tells better what is wrong.
+    pub(crate) fn learns_at_the_end(&self, error: &AttemptError) -> bool {
+        let may_have_run = self.changes && error.applied() == Applied::Unknown;
+        error.failure().is_some() || may_have_run || self.last.is_none()
+    }
+
     /// The time is over.
     pub fn give_up(&self) -> Error {
         let last = self
@@ -213,7 +220,10 @@ impl RetryPolicy {
         if let Some(step) = self.look_at_refusal(&error) {
             return step;
         }
-        if let Some(error) = self.attempts.note(error) {
+        let is_cut_short = left.is_zero() && self.round > 0;
+        if (!is_cut_short || self.attempts.learns_at_the_end(&error))
+            && let Some(error) = self.attempts.note(error)
+        {
             return Step::Stop(error);
         }
         if left.is_zero() {

@@ -447,3 +447,25 @@ fn no_attempt_begins_at_the_last_moment() {
     }
     assert_eq!(begun, [100, 90, 70, 35, 17]);
 }
+
+#[test]
+fn an_attempt_that_the_deadline_cuts_short_does_not_hide_what_is_wrong() {
+    let not_sent = |why: &str| AttemptError::NotSent(why.to_string());
+    let end = |mut policy: RetryPolicy, last: AttemptError| {
+        let shard = shard();
+        policy.start(&shard);
+        policy.on_error(NodeId(1), not_sent("revoked"), &shard, LEFT, JITTER);
+        let step = policy.on_managers(Ok(()), &shard, LEFT, JITTER);
+        assert!(matches!(step, Step::Wait(_)), "{step:?}");
+        policy.start(&shard);
+        match policy.on_error(NodeId(1), last, &shard, Duration::ZERO, JITTER) {
+            Step::Stop(error) => error,
+            step => panic!("{step:?}"),
+        }
+    };
+    let revoked = Error::Unavailable(not_sent("revoked"));
+    assert_eq!(end(write(), not_sent("time passed")), revoked);
+    assert_eq!(end(read(), lost()), revoked);
+    assert_eq!(end(write(), lost()).class(), Class::Unknown);
+    assert_eq!(end(read(), no(Reason::Forked)).class(), Class::Forked);
+}

@@ -124,7 +124,7 @@ where
     let mut attempts = call.attempts();
     let mut rounds = 0;
     loop {
-        if let Some(answer) = one_round(shared, &call, &mut attempts, &ask).await? {
+        if let Some(answer) = one_round(shared, &call, rounds, &mut attempts, &ask).await? {
             return Ok(answer);
         }
         let pause = Instant::now() + shared.settings.backoff.after(rounds, rand::random());
@@ -162,6 +162,7 @@ where
 async fn one_round<T, F, R>(
     shared: &Arc<Shared>,
     call: &Call,
+    round: u32,
     attempts: &mut Attempts,
     ask: &F,
 ) -> Result<Option<T>, Error>
@@ -185,6 +186,10 @@ where
             Ok(answer) => return Ok(Some(answer)),
             Err(error) => error,
         };
+        let is_cut_short = round > 0 && Instant::now() >= call.deadline;
+        if is_cut_short && !attempts.learns_at_the_end(&error) {
+            return Err(attempts.give_up());
+        }
         asked.push(address);
         if let Some(leader) = leader(&error) {
             turn.push_front(leader);
