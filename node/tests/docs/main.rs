@@ -2,7 +2,6 @@
 
 #[path = "../live/asked.rs"]
 mod asked;
-mod budget;
 mod calls;
 mod calls_need;
 mod commands;
