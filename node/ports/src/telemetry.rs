@@ -1,8 +1,9 @@
 //! The log of a process (standard error, text or JSON) and the metrics that every role has.
 //!
 //! The only place that touches the global of `tracing`; metrics are handed in by who counts them. Nobody who logs waits for
-//! whoever reads it ([`stderr`]).
+//! whoever reads it ([`stderr`]). Repeated lines are rate-limited ([`repeats`]).
 
+mod repeats;
 mod stderr;
 
 use crate::admin::Admin;
@@ -13,6 +14,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
+use repeats::RepeatLimiter;
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -35,7 +37,10 @@ const PACKAGES: [&str; 6] = [
 ];
 
 /// The log of this process. When it is dropped all lines are written, unless their reader stands still.
-pub struct Log(Lines);
+pub struct Log {
+    lines: Lines,
+    limiter: RepeatLimiter,
+}
 
 /// Starts the log. A second start, in a test, leaves the first as it is.
 pub fn start_log(settings: &LogSettings) -> Result<Log, String> {
@@ -47,10 +52,14 @@ pub fn start_log(settings: &LogSettings) -> Result<Log, String> {
         )
     };
     let lines = Lines::start(std::io::stderr(), dropped);
-    let lines = lines.map_err(|error| format!("no thread can be started: {error}"))?;
+    let no_thread = |error| format!("no thread can be started: {error}");
+    let lines = lines.map_err(no_thread)?;
+    let limiter = RepeatLimiter::start().map_err(no_thread)?;
     let writer = lines.clone();
     let writer = move || writer.clone();
-    let registry = tracing_subscriber::registry().with(filter);
+    let registry = tracing_subscriber::registry()
+        .with(filter)
+        .with(limiter.clone());
     let started = match settings.format.as_str() {
         "json" => {
             let layer = fmt::layer().json().flatten_event(true);
@@ -63,7 +72,7 @@ pub fn start_log(settings: &LogSettings) -> Result<Log, String> {
     };
     drop(started);
     tell_panics(lines.clone());
-    Ok(Log(lines))
+    Ok(Log { lines, limiter })
 }
 
 /// A filter may name all our packages by the one that has the program: `understudy_node=debug`, or `understudy_node::shard=debug` for a
@@ -99,19 +108,23 @@ fn tell_panics(lines: Lines) {
 impl Log {
     /// A line as it is, after everything that was logged.
     pub fn say(&self, line: &str) {
-        self.0.push(format!("{line}\n").as_bytes());
+        self.lines.push(format!("{line}\n").as_bytes());
     }
 
     /// While the reader stands still the log itself cannot tell what it lacks.
     pub fn register(&self, admin: &Admin) {
-        let lines = self.0.clone();
-        admin.register(|registry| registry.register_collector(Box::new(Dropped(lines))));
+        let missing = MissingLines {
+            lines: self.lines.clone(),
+            limiter: self.limiter.clone(),
+        };
+        admin.register(|registry| registry.register_collector(Box::new(missing)));
     }
 }
 
 impl Drop for Log {
     fn drop(&mut self) {
-        self.0.wait_written(LAST_LINES);
+        self.limiter.log_summaries();
+        self.lines.wait_written(LAST_LINES);
     }
 }
 
@@ -121,24 +134,42 @@ impl std::fmt::Debug for Log {
     }
 }
 
-/// Counted where lines are dropped, and read when somebody asks.
-struct Dropped(Lines);
+/// Exports the counts of dropped and suppressed lines as metrics.
+struct MissingLines {
+    lines: Lines,
+    limiter: RepeatLimiter,
+}
 
-impl std::fmt::Debug for Dropped {
+impl std::fmt::Debug for MissingLines {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Dropped")
-            .field(&self.0.dropped_ever())
-            .finish()
+        f.debug_struct("MissingLines").finish_non_exhaustive()
     }
 }
 
-impl Collector for Dropped {
+impl Collector for MissingLines {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
-        let counter = ConstCounter::new(self.0.dropped_ever());
-        let help = "Lines of the log that were dropped because its reader stood still";
-        let encoder =
-            encoder.encode_descriptor("log_lines_dropped", help, None, counter.metric_type())?;
-        counter.encode(encoder)
+        let counters = [
+            (
+                "log_lines_dropped",
+                "Lines of the log that were dropped because its reader stood still",
+                self.lines.dropped_ever(),
+            ),
+            (
+                "log_lines_suppressed",
+                "Repeated log lines that the rate limit suppressed",
+                self.limiter.suppressed_total(),
+            ),
+        ];
+        for (name, help, count) in counters {
+            let counter = ConstCounter::new(count);
+            counter.encode(encoder.encode_descriptor(
+                name,
+                help,
+                None,
+                counter.metric_type(),
+            )?)?;
+        }
+        Ok(())
     }
 }
 
