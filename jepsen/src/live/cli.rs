@@ -47,6 +47,12 @@ pub struct Test {
     /// An older version of the product, with which the processes begin; the fault `upgrade` starts them with the other one
     #[arg(long, value_name = "BINARY")]
     upgrade_from: Option<PathBuf>,
+    /// How long the fault `upgrade` keeps both versions running among the managers, and then among the nodes
+    #[arg(long, value_name = "TIME", requires = "upgrade_from", value_parser = crate::duration::parse)]
+    mixed_for: Option<Duration>,
+    /// Judge a lazy namespace like an in_sync one. For faults that must cut off no write, such as `upgrade` and `transfer`
+    #[arg(long)]
+    strict: bool,
     /// Over TLS: every process and every client has a certificate
     #[arg(long, conflicts_with = "upgrade_from")]
     tls: bool,
@@ -139,6 +145,13 @@ impl Test {
         if let Some(older) = &older {
             mistakes += &format!(" --upgrade-from {}", older.display());
         }
+        if let Some(time) = self.mixed_for {
+            mistakes += &format!(" --mixed-for {}s", time.as_secs_f64());
+        }
+        if self.strict {
+            mistaken += "judged strictly, ";
+            mistakes += " --strict";
+        }
         if self.tls {
             mistaken += "over TLS, ";
             mistakes += " --tls";
@@ -174,6 +187,8 @@ impl Test {
                 level: self.level().level(),
                 mutant: self.mutant.clone(),
                 older,
+                mixed_for: self.mixed_for.unwrap_or_default(),
+                strict: self.strict,
                 tls: self.tls,
                 grants: self.grants,
                 etcd: self.etcd,

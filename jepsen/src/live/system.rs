@@ -110,6 +110,7 @@ use futures::future::BoxFuture;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// A process of the system.
 #[derive(Clone, Debug)]
@@ -301,6 +302,16 @@ pub trait System: Send + Sync + 'static {
                 "this system has no such thing".to_string(),
             ))
         })
+    }
+
+    /// Writes a value of this size where no workload sees it, and reads it back. The fault `bandwidth` calls this repeatedly.
+    fn transfer_large_value(&self, _bytes: usize) -> BoxFuture<'_, anyhow::Result<()>> {
+        Box::pin(async { anyhow::bail!("this system does not implement transfer_large_value") })
+    }
+
+    /// The minimum time for which the fault `upgrade` keeps both versions running in each group.
+    fn mixed_versions_time(&self) -> Duration {
+        Duration::ZERO
     }
 
     /// Why a member of the group that holds the data may not lose all that is on its disk just now: what is promised must not depend

@@ -59,6 +59,7 @@ pub(super) struct DataLoss {
 /// What has to be done to take a fault back.
 pub(super) enum Undo {
     Heal(u64),
+    CorrectAddresses,
     Resume(usize),
     Restart(usize),
     UseAgain(usize),
@@ -222,6 +223,8 @@ impl FaultInjector {
             FaultKind::Clock => self.clock(&mut dice),
             FaultKind::Replace(whom) => self.replace(whom, &mut dice).await,
             FaultKind::Upgrade => self.upgrade().await,
+            FaultKind::Bandwidth => Ok(self.bandwidth(&mut dice, fault.length).await),
+            FaultKind::Swap(swap) => self.swap(swap, &mut dice).await,
         }
     }
 
@@ -450,6 +453,15 @@ impl FaultInjector {
                     begun.what = format!("{}, met by {met} packets", begun.what);
                     if met == 0 {
                         let why = "no packet met it".to_string();
+                        begun.outcome = FaultOutcome::Indeterminate(why);
+                    }
+                }
+                Undo::CorrectAddresses => {
+                    let network = self.machines.network();
+                    let redirected = network.map_or(0, |network| network.end_redirects());
+                    begun.what = format!("{}, {redirected} connections redirected", begun.what);
+                    if redirected == 0 {
+                        let why = "no connection was redirected".to_string();
                         begun.outcome = FaultOutcome::Indeterminate(why);
                     }
                 }

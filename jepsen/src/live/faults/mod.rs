@@ -6,7 +6,9 @@
 //! Some faults need programs: `clock` needs libfaketime (Debian's `faketime`), `disk` needs `mkfs.ext4`, and `upgrade` an older binary
 //! (`--upgrade-from`). Without root, or with `--plain`, all processes are on loopback, and faults that need root are skipped.
 
+mod addresses;
 mod apply;
+mod bandwidth;
 mod hardware;
 mod links;
 mod members;
@@ -72,6 +74,17 @@ pub enum FaultKind {
     Clock,
     Replace(Replaced),
     Upgrade,
+    Bandwidth,
+    Swap(Swap),
+}
+
+/// Which members restart with each other's addresses.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Swap {
+    Two,
+    /// The first group.
+    Managers,
+    All,
 }
 
 /// What is wrong with the disk of one process.
@@ -258,6 +271,26 @@ pub const KINDS: &[(FaultKind, &str, &str)] = &[
         "upgrade",
         "the processes, which began with an older version, are started with this one, one after the other",
     ),
+    (
+        FaultKind::Bandwidth,
+        "bandwidth",
+        "each machine sends 5 to 100 Mbit/s, and values of 1 MB have to get through",
+    ),
+    (
+        FaultKind::Swap(Swap::Two),
+        "swap-two",
+        "two processes restart with each other's addresses, and names resolve correctly only later",
+    ),
+    (
+        FaultKind::Swap(Swap::Managers),
+        "swap-managers",
+        "the managers restart with each other's addresses",
+    ),
+    (
+        FaultKind::Swap(Swap::All),
+        "swap-all",
+        "all processes restart with each other's addresses, across roles",
+    ),
 ];
 
 impl FaultKind {
@@ -268,7 +301,13 @@ impl FaultKind {
 
     /// It takes a network of its own, or a disk of its own, for each process.
     pub fn needs_root(self) -> bool {
-        matches!(self, FaultKind::Partition(_) | FaultKind::Packets(_)) || self.needs_disk()
+        matches!(
+            self,
+            FaultKind::Partition(_)
+                | FaultKind::Packets(_)
+                | FaultKind::Bandwidth
+                | FaultKind::Swap(_)
+        ) || self.needs_disk()
     }
 
     pub fn needs_disk(self) -> bool {
@@ -313,6 +352,8 @@ pub fn parse(list: &str) -> Result<Vec<FaultSelection>, String> {
         "clock",
         "replace",
         "upgrade",
+        "bandwidth",
+        "swap",
     ];
     let names: Vec<&str> = match list {
         "none" | "" => Vec::new(),

@@ -34,6 +34,7 @@ impl FaultInjector {
             // Another fault may have started it meanwhile.
             process.restart_with(|| Ok(())).await?;
             done.push(member);
+            self.keep_versions_mixed(member).await;
         }
         if done.is_empty() && outcome == FaultOutcome::Installed {
             return Ok(StartedFault::skipped("all run the version under test"));
@@ -44,6 +45,17 @@ impl FaultInjector {
             outcome,
             undo: Vec::new(),
         })
+    }
+
+    /// Spreads the time with mixed versions evenly over the steps of the member's group.
+    async fn keep_versions_mixed(&mut self, upgraded: usize) {
+        let group = self.machines.members()[upgraded].group;
+        let group = self.machines.in_group(group);
+        if upgraded + 1 < self.machines.members().len() {
+            let steps = group.len().saturating_sub(1).max(1) as u32;
+            let pause = self.system.mixed_versions_time() / steps;
+            self.sleep_until(Instant::now() + pause).await;
+        }
     }
 
     async fn wait_until_whole(&mut self) {

@@ -42,6 +42,8 @@ impl Cluster {
             level: ReadLevel::Primary,
             mutant: None,
             older: None,
+            mixed_for: Duration::ZERO,
+            strict: false,
             tls: false,
             grants: false,
             etcd: false,

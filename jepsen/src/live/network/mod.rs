@@ -3,10 +3,13 @@
 //! A fault is a rule for some directed links. Faults add up, each says how many packets met it, and without any a packet goes
 //! straight on. Only IPv4 is carried: what else a device sends is its own chatter.
 
+mod redirects;
+
 use crate::dice::Dice;
 use anyhow::Context;
+use redirects::Redirects;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use std::collections::BinaryHeap;
+use std::collections::{BinaryHeap, HashMap};
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -42,6 +45,8 @@ pub struct Rule {
     pub reorder_permille: u32,
     /// 0: no bound.
     pub bytes_per_second: u64,
+    /// All links from one sender share the rate and one queue.
+    pub shared_uplink: bool,
 }
 
 /// A directed link, by the numbers of its ends.
@@ -74,6 +79,7 @@ pub struct Traffic {
 #[derive(Default)]
 struct Shared {
     rules: Mutex<Rules>,
+    redirects: Mutex<Redirects>,
     traffic: Mutex<Traffic>,
     stop: AtomicBool,
     /// Why the thread ended before it was told to.
@@ -139,6 +145,17 @@ impl Network {
         let rules = lock(&self.shared.rules);
         let installed = rules.all.iter().find(|installed| installed.id == id);
         installed.map_or(0, |installed| installed.met)
+    }
+
+    /// From now on, new connections to each key reach the machine whose address is the value. Returns false if other redirects
+    /// are installed.
+    pub fn redirect(&self, redirects: HashMap<Ipv4Addr, Ipv4Addr>) -> bool {
+        lock(&self.shared.redirects).install(redirects)
+    }
+
+    /// Stops redirecting new connections, and returns how many were redirected. Those stay with the wrong machine.
+    pub fn end_redirects(&self) -> u64 {
+        lock(&self.shared.redirects).remove()
     }
 
     pub fn traffic(&self) -> Traffic {
@@ -243,6 +260,7 @@ impl Carrier {
                 Err(rustix::io::Errno::AGAIN | rustix::io::Errno::INTR) => return Ok(()),
                 Err(error) => return Err(error).context("reading a packet"),
             };
+            lock(&self.shared.redirects).translate(&mut packet[..length]);
             if let Some(to) = self.destination(&packet[..length]) {
                 self.carry((from, to), &packet[..length]);
             }
@@ -338,6 +356,8 @@ impl Rules {
             }
             let mut dropped = lost;
             if let Some(takes) = nanoseconds(length, rule.bytes_per_second) {
+                let uplink = installed.links.iter().position(|other| other.0 == link.0);
+                let index = uplink.filter(|_| rule.shared_uplink).unwrap_or(index);
                 let begins = installed.free_at[index].max(now);
                 if begins.duration_since(now) > RATE_QUEUE {
                     dropped = true;

@@ -144,3 +144,65 @@ async fn packets_between_places_are_carried_kept_back_and_lost_as_the_rules_say(
     network.remove(3);
     echo.join().unwrap();
 }
+
+#[test]
+fn a_shared_uplink_queues_all_packets_of_one_sender() {
+    let now = Instant::now();
+    let mut rules = Rules::default();
+    rules.all.push(InstalledRule {
+        id: 1,
+        links: vec![(0, 1), (0, 2), (1, 2)],
+        rule: Rule {
+            bytes_per_second: 1_000,
+            shared_uplink: true,
+            ..Rule::default()
+        },
+        met: 0,
+        free_at: vec![now; 3],
+    });
+    let mut dice = Dice::new(1, Purpose::LivePackets, 0);
+    let delays = [(0, 1), (0, 2), (1, 2)]
+        .map(|link| (rules.arrivals(link, 100, now, &mut dice)[0] - now).as_millis());
+    assert_eq!(delays, [100, 200, 100]);
+}
+
+#[tokio::test]
+async fn a_redirected_connection_stays_with_the_wrong_machine() {
+    let Some((one, other, network)) = two_sandboxes() else {
+        return;
+    };
+    // Each machine accepts one connection, and responds to each byte with its name.
+    let mut servers = Vec::new();
+    for (sandbox, address, name) in [(&one, ONE, b'1'), (&other, OTHER, b'2')] {
+        let listener = sandbox.run(move || TcpListener::bind((address, PORT)).unwrap());
+        let listener = listener.await.unwrap();
+        servers.push(std::thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            while stream.read_exact(&mut [0]).is_ok() {
+                stream.write_all(&[name]).unwrap();
+            }
+        }));
+    }
+    let timeout = Duration::from_secs(10);
+    let connect = move || TcpStream::connect_timeout(&(OTHER, PORT).into(), timeout).unwrap();
+    let name_behind = |stream: &mut TcpStream| {
+        let mut name = [0];
+        stream.set_read_timeout(Some(timeout)).unwrap();
+        stream.write_all(b"?").unwrap();
+        stream.read_exact(&mut name).unwrap();
+        name[0]
+    };
+
+    assert!(network.redirect([(ONE, OTHER), (OTHER, ONE)].into()));
+    assert!(!network.redirect([(ONE, OTHER)].into()));
+    let mut during = one.run(connect).await.unwrap();
+    assert_eq!(name_behind(&mut during), b'1');
+    assert!(network.end_redirects() >= 1);
+    let mut after = one.run(connect).await.unwrap();
+    assert_eq!(name_behind(&mut after), b'2');
+    assert_eq!(name_behind(&mut during), b'1');
+    drop((during, after));
+    for server in servers {
+        server.join().unwrap();
+    }
+}

@@ -9,6 +9,7 @@ pub mod command_line;
 mod distribution;
 mod identities;
 mod inspect;
+mod large_values;
 mod logs;
 mod readiness;
 pub mod subscriber;
@@ -77,6 +78,10 @@ pub struct ClusterPlan {
     pub mutant: Option<String>,
     /// With which version the processes begin, until they are upgraded.
     pub older: Option<PathBuf>,
+    /// The minimum time for which an upgrade keeps both versions running in each role.
+    pub mixed_for: Duration,
+    /// Judges a lazy namespace as if no failover could cut off a write.
+    pub strict: bool,
     pub tls: bool,
     /// Whether clients may do only what was granted to them; takes TLS.
     pub grants: bool,
@@ -177,10 +182,10 @@ impl Understudy {
         ids.collect()
     }
 
-    async fn make_namespace(&self) -> anyhow::Result<()> {
+    async fn make_namespace(&self, name: &str, shards: u32) -> anyhow::Result<()> {
         let copies = COPIES.min(self.plan.nodes as u32);
         let policy = NamespacePolicy {
-            shards: self.plan.shards,
+            shards,
             copies,
             mode: match self.plan.mode {
                 Mode::InSync => namespace_policy::Mode::InSync.into(),
@@ -200,7 +205,7 @@ impl Understudy {
         let until = Instant::now() + START_LIMIT;
         loop {
             let cluster = self.asks()?.cluster();
-            let made = cluster.create_namespace(self.namespace(), policy.clone(), true);
+            let made = cluster.create_namespace(name, policy.clone(), true);
             match made.await {
                 Ok(_) => return Ok(()),
                 Err(error) if Instant::now() >= until => return Err(error.into()),
@@ -427,6 +432,7 @@ impl System for Understudy {
         Guarantees {
             durability: match self.plan.mode {
                 Mode::InSync => Durability::Always,
+                Mode::Lazy if self.plan.strict => Durability::Always,
                 Mode::Lazy => Durability::Reapplied,
             },
             reads: match self.plan.level {
@@ -501,7 +507,7 @@ impl System for Understudy {
             if self.asks.set(client.await?).is_err() {
                 bail!("prepared twice");
             }
-            self.make_namespace()
+            self.make_namespace(self.namespace(), self.plan.shards)
                 .await
                 .context("making the namespace")?;
             if self.plan.tls {
@@ -561,6 +567,14 @@ impl System for Understudy {
             Change::Join { member } => Box::pin(self.join(member)),
             Change::Upgrade { member } => Box::pin(async move { self.upgrade(member) }),
         }
+    }
+
+    fn transfer_large_value(&self, bytes: usize) -> BoxFuture<'_, anyhow::Result<()>> {
+        Box::pin(self.write_and_read_large_value(bytes))
+    }
+
+    fn mixed_versions_time(&self) -> Duration {
+        self.plan.mixed_for
     }
 
     /// In a lazy namespace what was acknowledged last may be on one disk only, and says so. In an in_sync one it is on
