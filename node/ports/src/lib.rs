@@ -25,6 +25,7 @@ pub mod clock;
 pub mod config;
 pub mod data_folder;
 pub mod log_files;
+pub mod machine;
 pub mod process;
 pub mod room_to_start;
 pub mod stop;

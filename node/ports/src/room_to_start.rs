@@ -4,6 +4,7 @@
 //! again; so it stays, and goes on as soon as there is room.
 
 use crate::admin::{Admin, Readiness};
+use crate::machine::Machine;
 use crate::process::{RoleError, Stop};
 use std::path::Path;
 use std::time::Duration;
@@ -78,6 +79,7 @@ fn lacks_room(folder: &Path, needs: u64) -> Option<String> {
     let found = rustix::fs::statvfs(there.unwrap_or(Path::new("."))).ok()?;
     let free = found.f_bavail.saturating_mul(found.f_frsize);
     let total = found.f_blocks.saturating_mul(found.f_frsize);
+    let total = Machine::current().disk_bytes.unwrap_or(total);
     // Some file systems count no files and say 0 of 0.
     if found.f_files > 0 && found.f_favail == 0 {
         return Some(format!(

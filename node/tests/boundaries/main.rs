@@ -258,6 +258,30 @@ const BANS: &[Ban] = &[
         except: &[("node/ports/src/clock.rs", "this is the place")],
     },
     Ban {
+        within: paths::PROCESSES,
+        names: &[
+            "std::thread::available_parallelism",
+            "thread::available_parallelism",
+            "rustix::fs::statvfs",
+            "rustix::fs::fstatvfs",
+            "rustix::system::sysinfo",
+            "rustix::param",
+            "libc::sysconf",
+        ],
+        because: "sizes of the machine come from node/ports/src/machine.rs, so that tests can simulate any machine",
+        except: &[
+            ("node/ports/src/machine.rs", "counts the processors"),
+            (
+                "node/ports/src/room_to_start.rs",
+                "reads the free space, and applies the simulated disk size",
+            ),
+            (
+                "node/store/src/storage/room.rs",
+                "reads the free space, and applies the simulated disk size",
+            ),
+        ],
+    },
+    Ban {
         within: &["proto/src"],
         names: &["std::fs", "std::net", "std::time", "std::thread"],
         because: "understudy-proto is words: ids, limits, failures and messages",

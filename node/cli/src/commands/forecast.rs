@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::thread;
 use understudy_forecast::result::{Table, by_site, costs, html, summary};
 use understudy_forecast::{Forecast, Scenario};
+use understudy_ports::machine::Machine;
 
 /// A scenario is written by hand.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
@@ -46,7 +47,7 @@ pub fn run(args: &Args) -> CommandResult {
         };
         CommandError::usage(what, "nothing was run")
     })?;
-    let cores = thread::available_parallelism().map_or(1, usize::from);
+    let cores = Machine::current().processors();
     let forecasts = compute(&scenarios, args.threads.map_or(cores, usize::from));
     if let Some(path) = &args.html {
         std::fs::write(path, html(&name, &forecasts)).map_err(|error| {

@@ -179,7 +179,14 @@ pub fn main() -> ExitCode {
         note!("error: UNDERSTUDY_MUTANT: {wrong}");
         return ExitCode::from(Exit::Usage as u8);
     }
-    let runtime = match tokio::runtime::Runtime::new() {
+    let machine = match understudy_ports::machine::Machine::load() {
+        Ok(machine) => machine,
+        Err(why) => {
+            note!("error: UNDERSTUDY_MACHINE: {why}");
+            return ExitCode::from(Exit::Usage as u8);
+        }
+    };
+    let runtime = match machine.runtime() {
         Ok(runtime) => runtime,
         Err(error) => {
             note!("error: no threads can be started: {error}");

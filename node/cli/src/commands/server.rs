@@ -24,6 +24,7 @@ use understudy_ports::config::{
     PerClient, Problem, Reached, Section, SettingFlags, TlsSettings, is_loopback, load,
 };
 use understudy_ports::listening::ConnectionLimits;
+use understudy_ports::machine::Machine;
 use understudy_ports::process::{Bound, Listeners, Process, RoleError, Stop, Stopper, stopper};
 use understudy_ports::room_to_start::to_be_started_again;
 use understudy_ports::share::{Refusals, Shares};
@@ -66,7 +67,7 @@ pub(super) trait RoleConfig: Section + Default + DeserializeOwned + Reached {
     fn audit(&self) -> &AuditSettings;
     fn per_client(&self) -> &PerClient;
     fn shutdown_timeout_ms(&self) -> u64;
-    /// Files that its store may hold open.
+    /// Files that its store and its data threads may hold open.
     fn store_files(&self) -> u32;
     /// What people call the process.
     fn title(&self) -> String;
@@ -125,7 +126,11 @@ role_config!(
 role_config!(
     NodeConfig,
     "node",
-    |config| config.storage.open_files,
+    |config| {
+        // The runtime of each data thread holds up to four: 256 on a machine with 128 processors.
+        let threads = Machine::current().data_threads(config.shard_threads);
+        config.storage.open_files.saturating_add(4 * threads as u32)
+    },
     |config| match config.name.as_str() {
         "" => "node".to_string(),
         name => format!("node {name}"),

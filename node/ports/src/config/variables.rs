@@ -11,9 +11,10 @@ use std::collections::BTreeSet;
 use strsim::damerau_levenshtein;
 
 /// Read elsewhere.
-const OTHERS: [&str; 4] = [
+const OTHERS: [&str; 5] = [
     "UNDERSTUDY_CONFIG",
     "UNDERSTUDY_CLIENT_CONFIG",
+    "UNDERSTUDY_MACHINE",
     "UNDERSTUDY_MUTANT",
     "UNDERSTUDY_TOKEN",
 ];

@@ -38,6 +38,20 @@ pub(super) async fn leave(node: &Node, limit: Duration) {
     }
 }
 
+/// Flushes the store, so that the next start has nothing to replay. If that fails or takes longer than `limit`, nothing is lost.
+pub(super) async fn flush_store(node: &Node, limit: Duration) {
+    let database = node.database.clone();
+    let flush = tokio::task::spawn_blocking(move || database.flush_all());
+    let why = match timeout(limit, flush).await {
+        Ok(Ok(Ok(true))) => return,
+        Ok(Ok(Ok(false))) => "the disk has too little free space".to_string(),
+        Ok(Ok(Err(failure))) => failure.to_string(),
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => "shutdown_timeout_ms leaves no time".to_string(),
+    };
+    tracing::info!(%why, "the store was not flushed; the next start replays its journal");
+}
+
 fn look(node: &Node, leaving: &mut Leaving, lacking: usize) -> Step {
     let serving = serving(node);
     let writing = node.others_that_stop.writing();

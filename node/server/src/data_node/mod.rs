@@ -69,6 +69,7 @@ use understudy_ports::config::NodeConfig;
 use understudy_ports::data_folder::{DataFolder, Role};
 use understudy_ports::known_managers::KnownManagers;
 use understudy_ports::listening;
+use understudy_ports::machine::Machine;
 use understudy_ports::ports::Ports;
 use understudy_ports::process::{Process, RoleError, stopper};
 use understudy_ports::reflection::add_standard_services;
@@ -224,11 +225,15 @@ async fn prepare_store(
     mut folder: DataFolder,
     config: &NodeConfig,
 ) -> Result<(DataFolder, start_check::Ready), RoleError> {
+    let machine = Machine::current();
     let options = Options {
         cache_bytes: config.storage.cache_bytes as usize,
         write_buffer_bytes: config.storage.write_buffer_bytes as usize,
         open_files: config.storage.open_files as i32,
         reserve_bytes: config.storage.reserve_bytes,
+        processors: machine.processors(),
+        disk_bytes: machine.disk_bytes,
+        block_bytes: machine.block_bytes,
     };
     let preparing = tokio::task::spawn_blocking(move || {
         let ready = start_check::prepare(&mut folder, &options)?;
@@ -255,11 +260,7 @@ fn start(
     let control = Arc::new(Mutex::new(control));
     let urgent = Arc::new(Notify::new());
     let directory = Arc::new(RwLock::new(Directory::new(config.site.clone())));
-    let threads = match config.shard_threads {
-        // The other half is for the disk and for long calls, and what one thread takes together costs less.
-        0 => std::thread::available_parallelism().map_or(1, |count| count.get().div_ceil(2)),
-        threads => threads as usize,
-    };
+    let threads = Machine::current().data_threads(config.shard_threads);
     let data_threads = data_threads(threads)
         .map_err(|error| RoleError::Failed(format!("the data threads cannot be made: {error}")))?;
     let peers = Arc::new(Peers::new(
@@ -363,7 +364,7 @@ impl Drop for LastThreads {
 }
 
 async fn serve(config: NodeConfig, process: Process, node: Arc<Node>) -> Result<End, RoleError> {
-    let _last_threads = LastThreads(node.clone());
+    let last_threads = LastThreads(node.clone());
     let process_has_tls = process.transport.tls().is_some();
     let Process {
         public,
@@ -461,6 +462,7 @@ async fn serve(config: NodeConfig, process: Process, node: Arc<Node>) -> Result<
         }
     };
     admin.set_readiness(Readiness::NotReady("stopping".to_string()));
+    let stop_began = tokio::time::Instant::now();
     // The rest is for what is on its way.
     let limit = Duration::from_millis(config.shutdown_timeout_ms).mul_f32(0.8);
     leave::leave(&node, limit).await;
@@ -488,6 +490,10 @@ async fn serve(config: NodeConfig, process: Process, node: Arc<Node>) -> Result<
     tracing.abort();
     // The last spans, if the receiver takes them at once.
     let _ = node.tracer.flush(LAST_SPANS).await;
+    drop(last_threads);
+    // The process must still end before its timeout, or the stop would count as failed.
+    let flush_limit = Duration::from_millis(config.shutdown_timeout_ms).mul_f32(0.9);
+    leave::flush_store(&node, flush_limit.saturating_sub(stop_began.elapsed())).await;
     end
 }
 

@@ -1,6 +1,11 @@
 //! One file of the journal as it is written: in whole blocks, round the page cache, and over room that was written before.
+//!
+//! Some file systems have no direct I/O, and others need a larger alignment than a block of the journal. They reject the `open`, or only
+//! a later write. In both cases the file continues with buffered writes, which the same sync makes durable. The kernel then rewrites
+//! earlier frames that share a sector with the new one, with unchanged bytes, as it does for any log that is appended to.
 
 use super::frame::BLOCK_BYTES;
+use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use std::fmt;
 use std::fs::File;
 use std::io;
@@ -12,7 +17,7 @@ const PIECE_BYTES: usize = 1 << 20;
 const FIRST_STEP_BYTES: u64 = 64 << 10;
 
 pub(super) struct JournalFile {
-    file: File,
+    output: Output,
     /// All of it was written at some time.
     length: u64,
     /// A block longer than a piece: a direct write begins at an address that is a multiple of it.
@@ -20,16 +25,12 @@ pub(super) struct JournalFile {
 }
 
 impl JournalFile {
-    pub fn open(path: &Path) -> io::Result<JournalFile> {
-        let open = |flags| File::options().write(true).custom_flags(flags).open(path);
-        let file = match open(libc::O_DIRECT) {
-            // The file system has no direct writes.
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput => open(0),
-            opened => opened,
-        }?;
+    /// `block_bytes`: as in [`super::Settings`].
+    pub fn open(path: &Path, block_bytes: Option<u64>) -> io::Result<JournalFile> {
+        let output = Output::open(path, block_bytes)?;
         Ok(JournalFile {
-            length: file.metadata()?.len(),
-            file,
+            length: output.file.metadata()?.len(),
+            output,
             memory: vec![0; PIECE_BYTES + BLOCK_BYTES],
         })
     }
@@ -48,7 +49,7 @@ impl JournalFile {
                 self.grow()?;
             }
         }
-        self.file.sync_data()
+        self.output.file.sync_data()
     }
 
     /// Gives where it ends.
@@ -58,7 +59,7 @@ impl JournalFile {
         for mut part in parts.iter().copied() {
             while !part.is_empty() {
                 if filled == PIECE_BYTES {
-                    self.file.write_all_at(piece, offset)?;
+                    self.output.write_all_at(piece, offset)?;
                     (offset, filled) = (offset + PIECE_BYTES as u64, 0);
                 }
                 let (now, rest) = part.split_at(part.len().min(PIECE_BYTES - filled));
@@ -68,7 +69,7 @@ impl JournalFile {
         }
         let blocks = filled.next_multiple_of(BLOCK_BYTES);
         piece[filled..blocks].fill(0);
-        self.file.write_all_at(&piece[..blocks], offset)?;
+        self.output.write_all_at(&piece[..blocks], offset)?;
         Ok(offset + blocks as u64)
     }
 
@@ -77,7 +78,7 @@ impl JournalFile {
         let step = self.length.clamp(FIRST_STEP_BYTES, PIECE_BYTES as u64);
         let zeros = &mut aligned(&mut self.memory)[..step as usize];
         zeros.fill(0);
-        match self.file.write_all_at(zeros, self.length) {
+        match self.output.write_all_at(zeros, self.length) {
             Ok(()) => self.length += step,
             Err(error) if crate::wal::is_for_want_of_room(&error) => {}
             Err(error) => return Err(error),
@@ -89,11 +90,60 @@ impl JournalFile {
     pub fn cut(&mut self, length: u64) -> io::Result<()> {
         let length = length.next_multiple_of(BLOCK_BYTES as u64);
         if self.length > length {
-            self.file.set_len(length)?;
+            self.output.file.set_len(length)?;
             self.length = length;
         }
         Ok(())
     }
+}
+
+/// A file that is written with direct I/O until the file system rejects that.
+struct Output {
+    file: File,
+    is_direct: bool,
+    simulated_block_bytes: Option<u64>,
+}
+
+impl Output {
+    fn open(path: &Path, simulated_block_bytes: Option<u64>) -> io::Result<Output> {
+        let open = |flags| File::options().write(true).custom_flags(flags).open(path);
+        let (file, is_direct) = match open(libc::O_DIRECT) {
+            Err(error) if rejects_direct_io(&error) => (open(0)?, false),
+            opened => (opened?, true),
+        };
+        Ok(Output {
+            file,
+            is_direct,
+            simulated_block_bytes,
+        })
+    }
+
+    fn write_all_at(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        match self.try_write(bytes, offset) {
+            Err(error) if self.is_direct && rejects_direct_io(&error) => {
+                tracing::info!(%error, "the file system rejected a direct write; this journal file now uses buffered writes");
+                // Unlike opening the file again, this cannot fail for lack of file descriptors.
+                fcntl_setfl(&self.file, fcntl_getfl(&self.file)? - OFlags::DIRECT)?;
+                self.is_direct = false;
+                self.try_write(bytes, offset)
+            }
+            written => written,
+        }
+    }
+
+    fn try_write(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        if let Some(block) = self.simulated_block_bytes
+            && !(offset.is_multiple_of(block) && (bytes.len() as u64).is_multiple_of(block))
+            && fcntl_getfl(&self.file)?.contains(OFlags::DIRECT)
+        {
+            return Err(io::Error::from_raw_os_error(libc::EINVAL));
+        }
+        self.file.write_all_at(bytes, offset)
+    }
+}
+
+fn rejects_direct_io(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::EINVAL | libc::EOPNOTSUPP))
 }
 
 fn aligned(memory: &mut [u8]) -> &mut [u8] {

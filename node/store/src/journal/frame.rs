@@ -11,7 +11,7 @@ use bytes::{Buf, BufMut};
 use ring::rand::{SystemRandom, generate};
 use std::io;
 
-/// No disk has larger sectors, or asks for more of a write that goes round the page cache.
+/// The alignment of frames, which is part of the format. Most disks accept direct writes of this size; `file.rs` handles the others.
 pub const BLOCK_BYTES: usize = 4096;
 pub(super) const HEAD_BYTES: usize = 20;
 const MARK_BYTES: usize = 25;

@@ -36,8 +36,19 @@ use std::path::Path;
 
 const FILES: [&str; 2] = ["journal.0", "journal.1"];
 const NOTE: &str = "journal.reached";
+/// A temporary file, which exists only while a journal is created.
+const PROBE: &str = "journal.probe";
 /// A file that is no longer than this is not worth a turn before its time.
 const SMALL_BYTES: u64 = 1 << 20;
+
+/// How a journal's files are written. Neither setting is part of the format.
+#[derive(Clone, Copy, Debug)]
+pub struct Settings {
+    /// At this length a file is full.
+    pub file_bytes: u64,
+    /// For tests: direct writes fail unless they are aligned to this size.
+    pub block_bytes: Option<u64>,
+}
 
 /// The open journal. One caller at a time.
 #[derive(Debug)]
@@ -61,22 +72,24 @@ pub fn is_file(path: &Path) -> bool {
 
 impl Journal {
     /// Makes an empty one in the store's folder. Nothing may be written to it before the store has its [`Journal::mark`] durably.
-    pub fn create(folder: &Path, file_bytes: u64) -> io::Result<Journal> {
+    pub fn create(folder: &Path, settings: Settings) -> io::Result<Journal> {
+        probe_directory(folder, settings)?;
         for name in FILES.into_iter().chain([NOTE]) {
             File::create(folder.join(name))?;
         }
-        Journal::at(folder, Mark::first()?, file_bytes)
+        Journal::at(folder, Mark::first()?, settings)
     }
 
     /// All before `next` is durable. Syncs the folder.
-    fn at(folder: &Path, next: Mark, file_bytes: u64) -> io::Result<Journal> {
-        let [first, second] = FILES.map(|name| JournalFile::open(&folder.join(name)));
+    fn at(folder: &Path, next: Mark, settings: Settings) -> io::Result<Journal> {
+        let open = |name| JournalFile::open(&folder.join(name), settings.block_bytes);
+        let [first, second] = FILES.map(open);
         Ok(Journal {
             files: [first?, second?],
             reached: Reached::open(folder, NOTE, next.number - 1)?,
             next,
             tried: false,
-            file_bytes,
+            file_bytes: settings.file_bytes,
             turns_early: false,
         })
     }
@@ -133,6 +146,16 @@ impl Journal {
         }
         Ok(())
     }
+}
+
+/// Checks that a journal can be written in this directory, before the store commits to a format that needs one. Uses a file of its own,
+/// because a start treats a non-empty journal without a mark as corruption.
+fn probe_directory(folder: &Path, settings: Settings) -> io::Result<()> {
+    let path = folder.join(PROBE);
+    File::create(&path)?;
+    let file = JournalFile::open(&path, settings.block_bytes);
+    let written = file.and_then(|mut file| file.write_synced(0, &[&[0]]));
+    written.and(std::fs::remove_file(&path))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The journal at a start: the frames after a mark, and whether they end where the writer did.
 
 use super::frame::{BLOCK_BYTES, HEAD_BYTES, Head, Mark};
-use super::{FILES, Journal, NOTE};
+use super::{FILES, Journal, NOTE, Settings};
 use crate::wal::{Reached, Unfit, is_for_want_of_room};
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read};
@@ -92,9 +92,9 @@ impl Replay {
         Ok(Some((payload, self.next)))
     }
 
-    /// The journal, to be written after its last frame. At `file_bytes` a file is full.
-    pub fn finish(self, file_bytes: u64) -> io::Result<Journal> {
-        Journal::at(&self.folder, self.end, file_bytes)
+    /// The journal, to be written after its last frame.
+    pub fn finish(self, settings: Settings) -> io::Result<Journal> {
+        Journal::at(&self.folder, self.end, settings)
     }
 
     /// Gives where the last frame begins.

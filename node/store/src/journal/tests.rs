@@ -7,7 +7,10 @@ use rand_chacha::ChaCha8Rng;
 use std::fs;
 use tempfile::TempDir;
 
-const FILE_BYTES: u64 = 8 * BLOCK_BYTES as u64;
+const SETTINGS: Settings = Settings {
+    file_bytes: 8 * BLOCK_BYTES as u64,
+    block_bytes: None,
+};
 
 /// The files as a disk has them.
 #[derive(Clone)]
@@ -42,6 +45,10 @@ impl Image {
     }
 
     fn start(&self, flushed: Mark) -> Result<Written, Unfit> {
+        self.start_with(flushed, SETTINGS)
+    }
+
+    fn start_with(&self, flushed: Mark, settings: Settings) -> Result<Written, Unfit> {
         let folder = tempfile::tempdir().unwrap();
         for (name, bytes) in NAMES.iter().zip(&self.0) {
             fs::write(folder.path().join(name), bytes).unwrap();
@@ -53,7 +60,7 @@ impl Image {
             taken = mark;
         }
         Ok(Written {
-            journal: replay.finish(FILE_BYTES)?,
+            journal: replay.finish(settings)?,
             folder,
             flushed,
             taken,
@@ -75,8 +82,12 @@ struct Written {
 
 impl Written {
     fn new() -> Written {
+        Written::with(SETTINGS)
+    }
+
+    fn with(settings: Settings) -> Written {
         let folder = tempfile::tempdir().unwrap();
-        let journal = Journal::create(folder.path(), FILE_BYTES).unwrap();
+        let journal = Journal::create(folder.path(), settings).unwrap();
         Written {
             flushed: journal.mark(),
             taken: journal.mark(),
@@ -118,7 +129,11 @@ fn a_power_cut_at_any_moment_takes_no_frame_but_the_one_being_written() {
     let (mut turns, mut cuts) = (0, [0; 2]);
     for seed in 0..8 {
         let dice = &mut ChaCha8Rng::seed_from_u64(seed);
-        let mut written = Written::new();
+        let settings = Settings {
+            block_bytes: [None, Some(512), Some(16 << 10), Some(64 << 10)][seed as usize % 4],
+            ..SETTINGS
+        };
+        let mut written = Written::with(settings);
         for _ in 0..120 {
             turns += u32::from(written.turn_if_full());
             match dice.random_range(0..20) {
@@ -134,7 +149,7 @@ fn a_power_cut_at_any_moment_takes_no_frame_but_the_one_being_written() {
                     let (before, last) = (written.image(), payload(dice));
                     written.journal.write(&last).unwrap();
                     let left = before.torn(&written.image(), dice);
-                    let started = left.start(written.flushed).unwrap();
+                    let started = left.start_with(written.flushed, settings).unwrap();
                     let has_last = started.frames.len() > written.frames.len();
                     written.frames.extend(has_last.then_some(last));
                     assert!(started.frames == written.frames, "seed {seed}");
@@ -267,4 +282,17 @@ fn a_mark_reads_back_and_nothing_else_is_one() {
     for bytes in [&[][..], &[0; 25], &[0xff; 25], &mark.encode()[1..]] {
         assert_eq!(Mark::decode(bytes), None);
     }
+}
+
+#[test]
+fn no_journal_is_created_where_the_probe_cannot_be_written() {
+    let folder = tempfile::tempdir().unwrap();
+    let probe = folder.path().join(PROBE);
+    fs::create_dir(&probe).unwrap();
+    assert!(Journal::create(folder.path(), SETTINGS).is_err());
+    assert!(!folder.path().join(FILES[0]).exists());
+
+    fs::remove_dir(&probe).unwrap();
+    Journal::create(folder.path(), SETTINGS).unwrap();
+    assert!(!has_frames(folder.path()).unwrap() && !probe.exists());
 }

@@ -3,8 +3,12 @@
 //! Versions that write those formats can move the mark into the middle of a batch, and flush none of that batch's entries. The log still tells
 //! them. So a start compares the family `dedup` with the records before the mark. What is missing is kept in memory, and the next round writes it.
 //!
-//! Such a mark was moved by half of a full tail. So as many records lie after it, which the start reads anyway, and the batch began no
-//! further before it.
+//! These versions put a mark inside a batch in two ways:
+//!
+//! - The mark moved by half of a full tail. Then at least as many records follow it, and the batch began no further before it. The start
+//!   reads the following records anyway, so comparing the earlier ones at most doubles its work.
+//! - The previous move had left more than half of a tail. Then the mark is the first record of a batch, and any number of records may
+//!   follow it. Only the entries of that one record can be missing.
 
 use super::dedup_memtable::GenerationOf;
 use super::keys::{self, Family};
@@ -26,17 +30,20 @@ impl Database {
     /// After the records behind the mark were read again.
     pub(super) fn read_before_mark(&self, of: GenerationOf, mark: Version) {
         let memtable = &self.dedup_memtable;
-        if self.feature_level().has(Feature::Journal) || memtable.records_after_mark(of) < MOVED_BY
-        {
+        if self.feature_level().has(Feature::Journal) {
             return;
         }
+        let records = match memtable.records_after_mark(of) >= MOVED_BY {
+            true => MOVED_BY,
+            false => 1,
+        };
         let is_missing = |(id, entry): &(RequestId, Option<DedupEntry>)| {
             let stored = || self.get(Family::Dedup, &keys::dedup(of.0, of.1, *id));
             let told = || entry.as_ref().map(DedupEntry::encode);
             memtable.get(of, *id).is_none() && stored().is_ok_and(|stored| stored != told())
         };
-        let missing = self.told_upto(of, mark).into_iter().filter(is_missing);
-        memtable.were_not_flushed(of, missing.collect());
+        let told = self.told_upto(of, mark, records);
+        memtable.were_not_flushed(of, told.into_iter().filter(is_missing).collect());
     }
 
     /// The last word of the records up to the mark on each request. It ends at one that is gone or cannot be read, for that may have
@@ -45,9 +52,10 @@ impl Database {
         &self,
         (shard, generation): GenerationOf,
         mark: Version,
+        records: u64,
     ) -> BTreeMap<RequestId, Option<DedupEntry>> {
         let (mut told, mut bytes) = (BTreeMap::new(), 0);
-        for version in (mark.0.saturating_sub(MOVED_BY) + 1..=mark.0).rev() {
+        for version in (mark.0.saturating_sub(records) + 1..=mark.0).rev() {
             let Ok(Some(encoded)) = self.record(shard, generation, Version(version)) else {
                 break;
             };
@@ -128,5 +136,53 @@ mod tests {
         assert_eq!(database.dedup_memtable.len(), 2_100 - 48);
         drop(database);
         assert_eq!(entries(&open()), all);
+    }
+
+    /// A secondary catches up with two large batches, and then receives small ones. Version 0234c37 left its mark at the first record of
+    /// the first small batch, with the entries of all earlier batches flushed.
+    #[test]
+    fn the_entry_of_the_record_at_a_mark_is_restored_when_few_records_follow() {
+        const MARK: u64 = 1 + 4_000 + 1_000 + 1;
+        let folder = tempfile::tempdir().unwrap();
+        let open = || Database::open(folder.path(), &Options::default()).unwrap();
+        let entries = |database: &Database| {
+            let page = database.dedup_after(SHARD, 0, None, usize::MAX);
+            page.unwrap().items
+        };
+        let database = open();
+        database.raise_feature_level(FeatureLevel(8));
+        let mut history = History::new(SHARD);
+        let mut batches = vec![history.start_epoch()];
+        for records in [4_000, 1_000, 10, 1_190] {
+            let puts = (0..records).flat_map(|_| history.put("key", "value"));
+            batches.push(puts.collect());
+        }
+        for (number, changes) in (1..).zip(batches) {
+            let batch = Batch {
+                shard: SHARD,
+                number,
+                changes,
+            };
+            database.repair(&batch).unwrap();
+        }
+        let all = entries(&database);
+        assert_eq!(all.len(), 6_200);
+
+        let mut old_state = Changes::default();
+        for (id, entry) in &all {
+            let flushed = (entry.pair.version.0 < MARK).then(|| entry.encode());
+            old_state.set(Family::Dedup, &keys::dedup(SHARD, 0, *id), flushed);
+        }
+        let mark = Bytes::copy_from_slice(&MARK.to_be_bytes());
+        old_state.put(Family::Meta, &keys::mark(SHARD, 0), mark);
+        database.sync(old_state, FeatureLevel(8)).unwrap();
+        drop(database);
+
+        let database = open();
+        assert!(entries(&database) == all);
+        database.raise_feature_level(FeatureLevel::KNOWN);
+        database.write_synced(std::iter::empty()).unwrap();
+        drop(database);
+        assert!(entries(&open()) == all, "the restored entry was written");
     }
 }

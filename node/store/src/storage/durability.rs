@@ -1,9 +1,20 @@
 //! How a batch of RocksDB becomes durable: in the store's journal, or below the feature level of that in RocksDB's own log.
 //!
 //! A frame of the journal holds the batch as RocksDB encodes it. After the frame's sync its changes are `deferred`, and go into RocksDB's
-//! memory with many others and the mark after them. RocksDB flushes all families at once or none (`tuning`), so its files have all that was
-//! written before the mark that they have. A start takes in the frames after it. *Never flush a single family*: the mark would be ahead of
-//! the others.
+//! memtables with many others, followed by the mark (the journal's checkpoint). A start replays the frames after the flushed mark.
+//!
+//! # Why a flushed mark is never ahead of the data
+//!
+//! 1. Every flush is atomic, and covers all families that have unflushed data (`tuning`). That includes the flushes that RocksDB starts
+//!    for a full memtable, for the write buffer manager, for a manual compaction and after an error. *Never flush a single family.*
+//! 2. Flushes must also be committed in the order in which they began. RocksDB orders two flushes only if both have a memtable of the
+//!    same family. So every write without RocksDB's log includes a key of `meta` ([`Database::write_to_memory`]): the flush with a mark
+//!    waits for each earlier memtable of `meta`, and so for the data that is committed with that memtable.
+//! 3. Independently of rule 2, the store runs one flush at a time (`tuning`), and RocksDB takes flush requests in their order. The limit
+//!    is per database, whatever size the thread pool of the process has.
+//! 4. A failed flush stops writes and cancels the queued flushes. Recovery flushes all families again.
+//!
+//! None of these rules depends on the number of processors.
 //!
 //! The batch that raises the level is the last in RocksDB's log, and has the first mark.
 
@@ -13,7 +24,7 @@ use super::open::{Database, OpenError, from_rocksdb, io_error, unfit};
 use super::writer::WriteFailure;
 use crate::journal::{self, Journal, Mark, Replay};
 use crate::wal::{self, Mended, Reached, Unfit};
-use rocksdb::{ErrorKind, FlushOptions, ReadOptions, ReadTier, WriteBatch, WriteOptions};
+use rocksdb::{ErrorKind, ReadOptions, ReadTier, WriteBatch, WriteOptions};
 use std::io;
 use std::time::{Duration, Instant};
 use understudy_proto::failure::Reason;
@@ -70,7 +81,7 @@ impl Database {
             let taken = self.write_to_memory(all, Some(mark));
             taken.map_err(|e| self.refused_at_start(&e))?;
         }
-        let journal = replay.finish(self.journal_file_bytes);
+        let journal = replay.finish(self.journal_settings);
         journal.map_err(|e| io_error("open its journal", &e))
     }
 
@@ -96,7 +107,7 @@ impl Database {
                 self.write_to_log(&out, None, reached)
             }
             Durability::Log(reached) => {
-                let journal = Journal::create(&self.folder, self.journal_file_bytes);
+                let journal = Journal::create(&self.folder, self.journal_settings);
                 let journal = journal.map_err(|e| journal_failure(&e))?;
                 self.write_to_log(&out, Some(journal.mark()), reached)?;
                 *durability = Durability::Journal(Box::new(journal), None);
@@ -111,7 +122,10 @@ impl Database {
         mark: Option<Mark>,
         reached: &Reached,
     ) -> Result<(), WriteFailure> {
-        let out = self.or_probe(self.with_mark(self.batch_of(changes), mark));
+        let mut out = self.with_mark(self.batch_of(changes), mark);
+        if out.is_empty() {
+            self.put_probe(&mut out);
+        }
         let mut options = WriteOptions::default();
         options.set_sync(true);
         self.db.write_opt(out, &options).map_err(|e| failure(&e))?;
@@ -155,11 +169,15 @@ impl Database {
         Ok(())
     }
 
+    /// The only write that bypasses RocksDB's log. It always changes `meta`, which orders the flushes (rule 2 above).
     pub(super) fn write_to_memory(
         &self,
-        out: WriteBatch,
+        mut out: WriteBatch,
         mark: Option<Mark>,
     ) -> Result<(), rocksdb::Error> {
+        if mark.is_none() {
+            self.put_probe(&mut out);
+        }
         let mut options = WriteOptions::default();
         options.disable_wal(true);
         self.db.write_opt(self.with_mark(out, mark), &options)
@@ -173,12 +191,8 @@ impl Database {
         out
     }
 
-    pub(super) fn or_probe(&self, mut out: WriteBatch) -> WriteBatch {
-        if out.is_empty() {
-            let probe = keys::store(StoreKey::Probe);
-            out.put_cf(self.family(Family::Meta), probe, b"");
-        }
-        out
+    fn put_probe(&self, out: &mut WriteBatch) {
+        out.put_cf(self.family(Family::Meta), keys::store(StoreKey::Probe), b"");
     }
 
     /// `Some(None)`: what is stored is no mark.
@@ -191,16 +205,12 @@ impl Database {
     }
 
     /// The one in RocksDB's files. `None`: there is none yet, or it cannot be read, and the next flush brings one.
-    fn flushed_mark(&self) -> Option<Mark> {
+    pub(super) fn flushed_mark(&self) -> Option<Mark> {
         self.stored_mark(ReadTier::Persisted).ok()??
     }
 
-    /// Of what RocksDB has.
-    pub(super) fn flush(&self, waits: bool) -> Result<(), rocksdb::Error> {
-        let mut options = FlushOptions::default();
-        options.set_wait(waits);
-        let families = Family::ALL.map(|family| self.family(family));
-        self.db.flush_cfs_opt(&families, &options)
+    pub(super) fn has_journal(&self) -> bool {
+        matches!(*self.durability.lock(), Durability::Journal(..))
     }
 
     /// Gives the disk what the journal takes of it for flushed frames, a part at once and the rest when it is asked again.

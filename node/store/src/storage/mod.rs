@@ -5,7 +5,7 @@
 //!
 //! - `open` makes and opens a store, with the options in `tuning`; `keys` lists all that is stored.
 //! - What is written waits in `queue`, no faster than `pace` allows, and `commit` turns it into `changes` of keys, which
-//!   `durability` syncs. `deferred` keeps them until RocksDB gets them in bulk. `progress` counts.
+//!   `durability` syncs. `deferred` keeps them until RocksDB gets them in bulk, and `flush` moves them into its files. `progress` counts.
 //! - `reader` reads. `recent_objects` and `dedup_memtable` have what need not be read, or written, at once. `before_mark` completes
 //!   the dedup entries of older formats.
 //! - `saved` reads a copy as it is at one moment, for backups; `subscribed` and `large_files` what subscribers get of it.
@@ -28,6 +28,7 @@ mod dedup_memtable;
 mod deferred;
 mod durability;
 mod feature_level;
+mod flush;
 mod large_files;
 mod pace;
 mod progress;

@@ -31,7 +31,7 @@ use super::recent_objects::RecentObjects;
 use super::reclaim::Dead;
 use super::room::Gauge;
 use super::tuning::{DEFAULT_FAMILY, Memory, db_options, families};
-use crate::wal;
+use crate::{journal, wal};
 use bytes::Bytes;
 use folder::{create, lock, look_inside};
 use parking_lot::Mutex;
@@ -44,7 +44,7 @@ use understudy_proto::failure::Reason;
 use understudy_proto::{StoreId, Version};
 use understudy_protocol::store::Meta;
 
-/// What an operator may set.
+/// The operator's settings, and the properties of the machine.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Memory for blocks read, filters, indexes and memtables together.
@@ -54,6 +54,12 @@ pub struct Options {
     pub open_files: i32,
     /// Room on the disk that is kept for flushes and compactions; a write that would use it up waits as on a full disk.
     pub reserve_bytes: u64,
+    /// The number of processors. The store never queries it, so that tests can choose any.
+    pub processors: usize,
+    /// For tests: the size of the disk, in place of the size that the file system reports.
+    pub disk_bytes: Option<u64>,
+    /// For tests: direct writes fail unless they are aligned to this size, as on a disk with such sectors.
+    pub block_bytes: Option<u64>,
 }
 
 impl Default for Options {
@@ -64,6 +70,9 @@ impl Default for Options {
             write_buffer_bytes: 64 * MIB,
             open_files: 512,
             reserve_bytes: 256 * MIB as u64,
+            processors: 2,
+            disk_bytes: None,
+            block_bytes: None,
         }
     }
 }
@@ -94,8 +103,9 @@ pub struct Database {
     /// About what one compaction takes for a while.
     pub(super) compaction_bytes: u64,
     pub(super) durability: Mutex<Durability>,
-    /// At this length a file of the journal is full: memory is flushed about when it would be anyway.
-    pub(super) journal_file_bytes: u64,
+    pub(super) journal_settings: journal::Settings,
+    /// As in [`Options::disk_bytes`].
+    pub(super) disk_bytes: Option<u64>,
     /// As in [`Database::damage`].
     pub(super) damage: Option<String>,
     pub(super) level: StoredLevel,
@@ -223,7 +233,12 @@ fn open_folder(folder: &Path, options: &Options, lock: &File) -> Result<Database
     let database = Database {
         db,
         durability: Mutex::new(Durability::Unknown),
-        journal_file_bytes: options.write_buffer_bytes as u64 / 2,
+        journal_settings: journal::Settings {
+            // A full file causes a flush, about when the memtables would need one anyway.
+            file_bytes: options.write_buffer_bytes as u64 / 2,
+            block_bytes: options.block_bytes,
+        },
+        disk_bytes: options.disk_bytes,
         level: StoredLevel::default(),
         deferred: Deferred::new(DEFERRED_BYTES_MAX.min(options.write_buffer_bytes / DEFERRED_PART)),
         recent_objects: RecentObjects::new(options.cache_bytes / HOT_PART),

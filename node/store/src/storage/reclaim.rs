@@ -85,8 +85,7 @@ impl Reclaimer {
 impl Drop for Reclaimer {
     fn drop(&mut self) {
         drop(self.stop.take());
-        // A compaction of many files would keep the process for as long as it takes. Nothing is written any more.
-        self.database.db.cancel_all_background_work(false);
+        self.database.stop_background_work();
         if let Some(thread) = self.thread.take() {
             // A panic there was already told by its own message.
             let _ = thread.join();
@@ -128,7 +127,12 @@ impl Database {
         let compacts = self.damage().is_none() && self.fits(self.compaction_bytes);
         let logs = self.logs_bytes();
         let dies = compacts && !self.dead.is_empty();
-        if (logs >= LOGS_BYTES_MIN || dies) && !stop() && !self.flush_if_it_fits() {
+        if (logs >= LOGS_BYTES_MIN || dies)
+            && !stop()
+            && let Err(error) = self.flush(true)
+        {
+            // The writer reports the full disk.
+            tracing::debug!(%error, "memory could not be flushed to make room");
             return Pass::Refused;
         }
         if let Err(error) = self.shrink_journal() {
@@ -142,7 +146,8 @@ impl Database {
             };
         }
         for (family, range) in self.dead.take() {
-            if stop() || !self.fits(self.compaction_bytes) {
+            // A manual compaction flushes first if a memtable overlaps its range.
+            if stop() || !self.fits(self.compaction_bytes) || !self.flush_fits() {
                 self.dead.note(family, range);
                 continue;
             }
@@ -150,20 +155,6 @@ impl Database {
             self.db.compact_range_cf(self.family(family), from, to);
         }
         Pass::Gave
-    }
-
-    /// What is in memory is written once more before its log goes. False: it was refused.
-    fn flush_if_it_fits(&self) -> bool {
-        let in_memory = self.numbers("rocksdb.cur-size-all-mem-tables");
-        if !self.fits(in_memory.iter().sum()) {
-            return true;
-        }
-        let flushed = self.flush(true);
-        if let Err(error) = &flushed {
-            // The full disk is told elsewhere.
-            tracing::debug!(%error, "memory could not be flushed to make room");
-        }
-        flushed.is_ok()
     }
 
     /// Whether RocksDB may write so many bytes for a while.

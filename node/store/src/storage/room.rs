@@ -132,7 +132,8 @@ const MEMORY_MIN: u64 = 4 * 1024 * 1024;
 impl Options {
     /// With as much memory for writes as the disk can take at once.
     pub(super) fn fitted_to(&self, data: &Path) -> Options {
-        let most = Room::of(data).map_or(u64::MAX, |room| room.total / MEMORY_PART);
+        let most =
+            Room::of(data, self.disk_bytes).map_or(u64::MAX, |room| room.total / MEMORY_PART);
         let most = usize::try_from(most.max(MEMORY_MIN)).unwrap_or(usize::MAX);
         Options {
             write_buffer_bytes: self.write_buffer_bytes.min(most),
@@ -142,18 +143,20 @@ impl Options {
 }
 
 impl Room {
-    pub fn of(folder: &Path) -> io::Result<Room> {
+    /// `disk_bytes` replaces the size that the file system reports.
+    fn of(folder: &Path, disk_bytes: Option<u64>) -> io::Result<Room> {
         let found = rustix::fs::statvfs(folder)?;
+        let free = found.f_bavail.saturating_mul(found.f_frsize);
         Ok(Room {
-            free: found.f_bavail.saturating_mul(found.f_frsize),
-            total: found.f_blocks.saturating_mul(found.f_frsize),
+            free: free.min(disk_bytes.unwrap_or(u64::MAX)),
+            total: disk_bytes.unwrap_or(found.f_blocks.saturating_mul(found.f_frsize)),
         })
     }
 }
 
 impl Database {
     pub fn disk_room(&self) -> io::Result<Room> {
-        Room::of(&self.folder)
+        Room::of(&self.folder, self.disk_bytes)
     }
 
     /// Looks at the disk. True: it has less than its reserve.

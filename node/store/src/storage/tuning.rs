@@ -37,11 +37,15 @@ impl Memory {
 pub(super) fn db_options(options: &Options, memory: &Memory) -> rocksdb::Options {
     // Room that is set aside before it is used makes no sync faster, and an empty store would take 70 MB. And a start that wrote
     // tables could not open a full disk. It does so only when the logs hold more of a family than its memtable takes.
+    // One flush at a time, so that flushes are committed in order (`durability.rs`). With `max_background_jobs` a large machine would
+    // run several. The flush at shutdown is in `flush.rs`.
     let mut db = rocksdb::Options::default()
-        .get_options_from_string(
+        .get_options_from_string(format!(
             "allow_fallocate=false;avoid_flush_during_recovery=true;\
-             enforce_write_buffer_manager_during_recovery=false",
-        )
+             enforce_write_buffer_manager_during_recovery=false;avoid_flush_during_shutdown=true;\
+             max_background_flushes=1;max_background_compactions={}",
+            compactions_max(options.processors),
+        ))
         .expect("RocksDB has these options");
     // What a power cut left behind the last sync was cut off before. Should anything be dropped here all the same, the store
     // comes less far than its logs did, and that is told.
@@ -55,7 +59,6 @@ pub(super) fn db_options(options: &Options, memory: &Memory) -> rocksdb::Options
     // A family that is rarely written keeps old logs alive; beyond this it is flushed. It bounds a restart, too.
     db.set_max_total_wal_size(2 * options.write_buffer_bytes as u64);
     db.set_max_open_files(options.open_files);
-    db.set_max_background_jobs(background_jobs());
     // Flushes and compactions reach the disk as they go, so that a round's sync does not wait for theirs.
     db.set_bytes_per_sync(MIB as u64);
     // RocksDB's own diary. Without its statistics, which it would add every ten minutes, it stays short.
@@ -65,10 +68,9 @@ pub(super) fn db_options(options: &Options, memory: &Memory) -> rocksdb::Options
     db
 }
 
-/// One flushes, the others compact: half of the processors, and never one alone, which would make flushes wait.
-fn background_jobs() -> i32 {
-    let processors = std::thread::available_parallelism().map_or(2, |count| count.get());
-    (processors / 2).clamp(2, 8) as i32
+/// Together with the flush, compactions use up to half of the processors, and at most eight.
+fn compactions_max(processors: usize) -> usize {
+    (processors / 2).clamp(2, 8) - 1
 }
 
 /// `compacts`: whether RocksDB may sort files into each other by itself.

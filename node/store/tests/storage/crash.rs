@@ -1,6 +1,7 @@
 //! Ends of the process at every boundary of a round, and a write-ahead log whose end is torn: what was reported is there,
 //! every batch is there whole or not at all, and they are lost from the newest backwards only.
 
+use crate::machines::{on_each_machine, processors, set_processors};
 use crate::world::{Disk, SHARD, Store, batch, contents, copied, open, puts, small};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -16,11 +17,16 @@ const STAGES: [Stage; 4] = [
     Stage::Written,
     Stage::Reported,
 ];
-/// Tells the child process what to do: the stage and the round at which it dies, the store's feature level, and the folder.
+/// Tells the child process what to do: the stage and the round at which it dies, the store's feature level, the processors, and the folder.
 const CHILD: &str = "UNDERSTUDY_TEST_STORAGE_CHILD";
 const BATCHES: u64 = 6;
 
-#[test]
+on_each_machine! {
+    a_process_that_dies_at_any_boundary_leaves_whole_batches,
+    a_torn_end_of_the_log_loses_only_batches_that_were_not_complete,
+    pages_of_the_last_batch_may_reach_the_disk_in_any_order,
+}
+
 fn a_process_that_dies_at_any_boundary_leaves_whole_batches() {
     let levels = [FeatureLevel::RELEASED, FeatureLevel::KNOWN];
     for (level, round) in levels
@@ -29,7 +35,11 @@ fn a_process_that_dies_at_any_boundary_leaves_whole_batches() {
     {
         for (at, stage) in STAGES.into_iter().enumerate() {
             let folder = tempfile::tempdir().unwrap();
-            let order = format!("{at} {round} {level} {}", folder.path().display());
+            let order = format!(
+                "{at} {round} {level} {} {}",
+                processors(),
+                folder.path().display()
+            );
             let child = Command::new(std::env::current_exe().unwrap())
                 .args(["--exact", "crash::child", "--nocapture"])
                 .env(CHILD, order)
@@ -52,11 +62,12 @@ fn child() {
     let Ok(order) = std::env::var(CHILD) else {
         return;
     };
-    let mut order = order.splitn(4, ' ');
+    let mut order = order.splitn(5, ' ');
     let mut next = || order.next().unwrap();
     let stage = STAGES[next().parse::<usize>().unwrap()];
     let round: u64 = next().parse().unwrap();
     let level = FeatureLevel(next().parse().unwrap());
+    set_processors(next().parse().unwrap());
     let folder = PathBuf::from(next());
     let rounds = AtomicU64::new(0);
     let hook: Hook = Arc::new(move |now| {
@@ -123,7 +134,6 @@ fn write_ahead_log(folder: &Path) -> PathBuf {
     logs.max().expect("there is a write-ahead log")
 }
 
-#[test]
 fn a_torn_end_of_the_log_loses_only_batches_that_were_not_complete() {
     let (folder, log, ends) = logged();
     let (start, end) = (ends[0], ends[BATCHES as usize]);
@@ -142,7 +152,6 @@ fn a_torn_end_of_the_log_loses_only_batches_that_were_not_complete() {
 }
 
 /// The last batch fills many pages, of which a power cut leaves any, with the file as long as all of them or not.
-#[test]
 fn pages_of_the_last_batch_may_reach_the_disk_in_any_order() {
     let mut disk = Disk::new();
     let (mut history, batches) = puts(SHARD, BATCHES - 1);

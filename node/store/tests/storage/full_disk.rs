@@ -1,15 +1,15 @@
 //! A disk that is really full: a small file system of its own, where the machine lets us mount one.
 
-use crate::world::{Node, SHARD, batch, clock, copied, open, puts, small, submitter};
+use crate::world::{Node, SHARD, batch, copied, open, puts, small};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::store::{Room, StoreChange, Stored};
-use understudy_protocol::time::Instant;
-use understudy_store::storage::{Clock, Database, Hook, Options, Report, Stage, State, Writer};
+use understudy_protocol::testing::History;
+use understudy_store::storage::{Database, Hook, Options, Report, Stage, State};
 
 /// A file system of so many MiB in memory; unmounted when dropped.
 struct SmallDisk(tempfile::TempDir);
@@ -291,38 +291,77 @@ fn a_store_that_was_killed_with_its_memory_full_opens_on_a_full_disk(level: Feat
     assert!(records.unwrap() == history.records);
 }
 
-/// The disk has room for rounds, and none for the table that RocksDB makes of its memory when ten minutes have passed.
+/// Opens a store whose replayed journal overfills the memtables, on a disk that has no space to flush them. RocksDB starts that flush by
+/// itself at the next write, and then rejects all writes. Returns the filler too. The next batch has the number 5.
+fn with_a_flush_that_fails(
+    disk: &SmallDisk,
+    reserve_bytes: u64,
+) -> (Arc<Database>, Node, History, PathBuf) {
+    let folder = tempfile::tempdir().unwrap();
+    let (_database, node) = started(folder.path(), &Options::default(), FeatureLevel::KNOWN);
+    let (mut history, mut batches) = puts(SHARD, 0);
+    let large = |n| batch(SHARD, n, history.put(format!("large{n}"), noise(n)));
+    batches.extend((2..5).map(large));
+    for written in batches {
+        let number = written.number;
+        node.submitter.submit(vec![written]).unwrap();
+        node.wait_persisted(SHARD, number);
+    }
+    let killed = copied(folder.path());
+    let mut copy = Command::new("cp");
+    copy.arg("-r").arg(killed.path()).arg(disk.data());
+    assert!(copy.status().unwrap().success());
+    let filler = disk.fill(2 << 20);
+    let options = Options {
+        reserve_bytes,
+        ..small()
+    };
+    let (database, node) = started(&disk.data(), &options, FeatureLevel::KNOWN);
+    (database, node, history, filler)
+}
+
+/// A failover needs small writes and a probe that succeeds.
+#[test]
+fn below_the_reserve_small_writes_continue_after_a_flush_ran_out_of_space() {
+    let Some(disk) = SmallDisk::mount(64) else {
+        return;
+    };
+    let (database, node, mut history, _filler) = with_a_flush_that_fails(&disk, 8 << 20);
+    let mut number = 4;
+    let mut write = || {
+        number += 1;
+        let written = batch(SHARD, number, history.put("small", "value"));
+        node.submitter.submit(vec![written]).unwrap();
+        node.wait_persisted(SHARD, number);
+    };
+    let info_log = || std::fs::read_to_string(disk.data().join("store/LOG")).unwrap();
+    let failed = (0..200).any(|_| {
+        write();
+        std::thread::sleep(Duration::from_millis(50));
+        info_log().contains("No space left")
+    });
+    assert!(failed, "the flush did not fail");
+    (0..10).for_each(|_| write());
+    let syncs = || node.writer.progress().syncs.load(Relaxed);
+    let before = syncs();
+    node.writer.probe();
+    let probed = (0..3_000).any(|_| {
+        std::thread::sleep(Duration::from_millis(10));
+        syncs() > before
+    });
+    assert!(probed, "no probe succeeded");
+    let records = |of: &Database| of.records(SHARD, 0, 1.into(), usize::MAX).unwrap();
+    assert!(records(&database) == history.records);
+    assert!(records(&open(copied(&disk.data()).path())) == history.records);
+}
+
+/// The disk has its reserve, and room for rounds, but none for a flush.
 #[test]
 fn rounds_wait_while_rocksdb_alone_has_no_room() {
     let Some(disk) = SmallDisk::mount(64) else {
         return;
     };
-    let database = opened(&disk.data(), &small(), FeatureLevel::KNOWN);
-    let (now, passed_us) = (clock(), Arc::new(AtomicU64::new(0)));
-    let ahead_us = passed_us.clone();
-    let clock: Clock = Arc::new(move || Instant(now().0 + ahead_us.load(Relaxed)));
-    let writer = Writer::start(database.clone(), clock);
-    let (submitter, reports) = submitter(&writer);
-    let node = Node {
-        submitter,
-        reports,
-        writer,
-    };
-    let (mut history, mut batches) = puts(SHARD, 0);
-    batches.push(batch(
-        SHARD,
-        2,
-        history.put("large", noise(1)[..600_000].to_vec()),
-    ));
-    // With it the journal takes the room for all that follow.
-    batches.push(batch(SHARD, 3, history.put("small", "value")));
-    for (number, written) in (1..).zip(batches) {
-        node.submitter.submit(vec![written]).unwrap();
-        node.wait_persisted(SHARD, number);
-    }
-    let filler = disk.fill(500_000);
-    passed_us.store(600_000_000, Relaxed);
-
+    let (database, node, mut history, filler) = with_a_flush_that_fails(&disk, 0);
     let waits = |number: &u64| {
         let written = batch(SHARD, *number, history.put("small", number.to_string()));
         node.submitter.submit(vec![written]).unwrap();
@@ -336,7 +375,7 @@ fn rounds_wait_while_rocksdb_alone_has_no_room() {
             }
         }
     };
-    let waiting = (4..200).find(waits).expect("a round is refused");
+    let waiting = (5..200).find(waits).expect("a round is refused");
     assert_eq!(node.writer.state(), State::Full);
     let records = |of: &Database| of.records(SHARD, 0, 1.into(), usize::MAX).unwrap();
     let reported = &history.records[..history.records.len() - 1];

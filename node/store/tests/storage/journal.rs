@@ -1,13 +1,22 @@
 //! A store that writes to its journal: what a killed process leaves, how much room it takes, and what passes for damage.
 
+use crate::machines::on_each_machine;
 use crate::unreadable;
 use crate::world::{Disk, SHARD, Store, batch, copied, open, small};
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
 use std::fs;
 use std::path::Path;
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::store::Stored;
 use understudy_protocol::testing::History;
-use understudy_store::storage::{Database, OpenError};
+use understudy_store::storage::{Database, OpenError, Options};
+
+on_each_machine! {
+    a_kill_loses_nothing_in_any_turn_of_the_files_and_neither_does_the_next,
+    a_power_cut_during_flushes_loses_at_most_the_write_in_progress,
+    a_flush_that_a_crash_cut_short_is_made_up_for_by_the_journal,
+}
 
 /// A store and all that it should have.
 struct Journaled {
@@ -63,7 +72,6 @@ fn bytes_of(folder: &Path, is: impl Fn(&str) -> bool) -> u64 {
         .sum()
 }
 
-#[test]
 fn a_kill_loses_nothing_in_any_turn_of_the_files_and_neither_does_the_next() {
     let mut store = Journaled::new();
     for _ in 0..12 {
@@ -75,6 +83,64 @@ fn a_kill_loses_nothing_in_any_turn_of_the_files_and_neither_does_the_next() {
         }
     }
     assert!(bytes_of(store.disk.folder(), |name| name.ends_with(".sst")) > 0);
+}
+
+/// The values are so large that most flushes begin in the middle of a drain, and are still running when the power fails.
+fn a_power_cut_during_flushes_loses_at_most_the_write_in_progress() {
+    let mut rng = ChaCha8Rng::seed_from_u64(1);
+    let mut store = Journaled::new();
+    for _ in 0..5 {
+        store.put(2, 700_000);
+        let image = store.killed();
+        let mut acknowledged = store.history.records.clone();
+        store.put(1, 20_000);
+        for name in ["store/journal.0", "store/journal.1"] {
+            let written = fs::read(store.disk.folder().join(name)).unwrap();
+            tear(&image.path().join(name), &written, &mut rng);
+        }
+        let records = open(image.path()).records(SHARD, 0, 1.into(), usize::MAX);
+        let records = records.unwrap();
+        if records.len() > acknowledged.len() {
+            acknowledged.clone_from(&store.history.records);
+        }
+        assert!(records == acknowledged, "{} records", records.len());
+    }
+    store.is_in(&open(store.killed().path()));
+}
+
+/// Copies some sectors of a later write into a journal file.
+fn tear(path: &Path, written: &[u8], rng: &mut ChaCha8Rng) {
+    let mut bytes = fs::read(path).unwrap();
+    // The journal has switched to this file, after a flush that the image may not have.
+    if bytes.get(..512) != written.get(..512) {
+        return;
+    }
+    bytes.resize(written.len(), 0);
+    for (old, new) in bytes.chunks_mut(512).zip(written.chunks(512)) {
+        if old != new && rng.random_bool(0.97) {
+            old.copy_from_slice(new);
+        }
+    }
+    fs::write(path, bytes).unwrap();
+}
+
+/// An earlier version raised the format on such a disk, and could not write the journal afterwards.
+#[test]
+fn a_store_with_an_empty_journal_starts_where_direct_writes_need_large_blocks() {
+    let mut store = Journaled::new();
+    let folder = store.killed();
+    assert_eq!(bytes_of(folder.path(), |name| name == "journal.0"), 0);
+    let options = Options {
+        block_bytes: Some(16 << 10),
+        ..small()
+    };
+    let database = Database::open(folder.path(), &options).unwrap();
+    for number in 3..10 {
+        let changes = store.history.put("key", "value");
+        database.repair(&batch(SHARD, number, changes)).unwrap();
+        store.number = number;
+    }
+    store.is_in(&open(copied(folder.path()).path()));
 }
 
 #[test]
@@ -127,7 +193,6 @@ fn a_store_that_lost_the_beginning_of_its_journal_does_not_open_as_an_older_one(
 }
 
 /// A flush ends with several entries in the manifest, which count together or not at all.
-#[test]
 fn a_flush_that_a_crash_cut_short_is_made_up_for_by_the_journal() {
     let mut store = Journaled::new();
     store.put(5, 10);

@@ -8,6 +8,7 @@ mod dropped;
 mod full_disk;
 mod journal;
 mod large_files;
+mod machines;
 mod power_cut;
 mod saved;
 mod subscribed;

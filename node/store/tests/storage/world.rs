@@ -139,7 +139,7 @@ pub fn small() -> Options {
         cache_bytes: 8 << 20,
         write_buffer_bytes: 4 << 20,
         reserve_bytes: 0,
-        ..Options::default()
+        ..crate::machines::options()
     }
 }
 

@@ -3,6 +3,7 @@
 mod alert;
 mod damage_while_serving;
 mod full_disk;
+mod machines;
 mod manager_full_disk;
 mod start_check;
 mod unreadable_block;

@@ -7,6 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use tokio::process::{Child, Command};
+use understudy_ports::machine;
 use understudy_ports::tls::Tls;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,6 +27,7 @@ pub struct Member {
     pub folder: PathBuf,
     pub log: PathBuf,
     pub(super) flags: Vec<String>,
+    machine: Option<String>,
     pub(super) child: Option<Child>,
 }
 
@@ -45,6 +47,7 @@ impl Member {
             folder: folder.join(&name),
             log: folder.join(format!("{name}.log")),
             flags: Vec::new(),
+            machine: None,
             child: None,
             name,
         }
@@ -67,6 +70,7 @@ impl Member {
             .args(&self.flags)
             .arg("--data-dir")
             .arg(&self.folder)
+            .envs(self.machine.iter().map(|it| (machine::VARIABLE, it)))
             .kill_on_drop(true);
         self.child = Some(command.spawn()?);
         Ok(())
@@ -120,6 +124,7 @@ pub(super) fn give_flags(shape: &Shape, members: &mut [Member]) {
                 ("manager", flags, &shape.manager_flags)
             }
             MemberRole::Node => {
+                member.machine.clone_from(&shape.node_machine);
                 let flags = vec![
                     format!("--site={}", member.site),
                     format!("--managers={}", managers.join(",")),

@@ -57,6 +57,8 @@ pub struct Shape {
     /// Further flags of every manager, and of every node.
     pub manager_flags: Vec<String>,
     pub node_flags: Vec<String>,
+    /// The machine that nodes without an agent simulate, as [`understudy_ports::machine`] describes it. `None`: the real one.
+    pub node_machine: Option<String>,
     /// `None`: the executable of this process.
     pub executable: Option<PathBuf>,
     /// An agent starts the nodes and restarts them.
@@ -75,6 +77,7 @@ impl Shape {
             port_base: 7420,
             manager_flags: Vec::new(),
             node_flags: Vec::new(),
+            node_machine: None,
             executable: None,
             agent: false,
             tls: None,

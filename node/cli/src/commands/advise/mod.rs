@@ -20,6 +20,7 @@ use std::time::Duration;
 use understudy_forecast::result::{Response, number};
 use understudy_forecast::scenario::Costs;
 use understudy_forecast::{Forecast, Scenario};
+use understudy_ports::machine::Machine;
 
 /// Fewer requests tell nothing.
 const REQUESTS_LEAST: u64 = 50;
@@ -204,7 +205,7 @@ fn forecast(texts: &[String]) -> Result<Vec<Forecast>, CommandError> {
         })?;
         scenarios.extend(read);
     }
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let cores = Machine::current().processors();
     Ok(compute(&scenarios, cores))
 }
 

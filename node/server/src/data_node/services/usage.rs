@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 use understudy_ports::clock;
+use understudy_ports::machine::Machine;
 use understudy_proto::limits::ROUND_TRIP_NODES_MAX;
 use understudy_proto::v1::replica_client::ReplicaClient;
 use understudy_proto::v1::usage_server::Usage;
@@ -57,7 +58,7 @@ impl Usage for UsageServer {
             incarnation: node.me.incarnation.0,
             at_us: clock::now().0,
             cpu_us: clock::processor_time().0,
-            cores: std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32),
+            cores: Machine::current().processors() as u32,
             syncs: progress.syncs.load(Relaxed),
             sync_us: progress.sync_us.load(Relaxed),
             requests: usage.requests(),

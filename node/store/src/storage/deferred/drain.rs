@@ -2,6 +2,10 @@
 //! that thread lags, after a large round, and on a disk with little room.
 //!
 //! While RocksDB refuses that, the journal takes no rounds either: on a full disk they wait, and any other failure ends the writer.
+//!
+//! There is one exception. RocksDB flushes a full memtable without checking the free space, and rejects all writes if that fails. Failovers
+//! must still work on a disk that has less than its reserve, so there the journal accepts one more layer's worth of rounds. These rounds
+//! are as safe as any others: they are synced, readers find them in the young layer, and the journal keeps them until they are flushed.
 
 use super::Sorted;
 use super::layer::Layer;
@@ -16,6 +20,7 @@ use rocksdb::WriteBatch;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
+use understudy_proto::failure::Reason;
 use understudy_protocol::store::Room;
 
 /// How often the thread looks whether RocksDB takes writes, and how often once it has refused.
@@ -32,9 +37,16 @@ pub(super) struct Drain {
     /// Held by whoever writes to RocksDB.
     writing: Mutex<()>,
     /// What RocksDB said to the last write for a layer that is still here.
-    refusal: Mutex<Option<WriteFailure>>,
+    pub refusal: Mutex<Option<Refusal>>,
     wanted: Mutex<Wanted>,
     asked: Condvar,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Refusal {
+    pub failure: WriteFailure,
+    /// The size of the young layer when RocksDB began to reject writes.
+    pub young_bytes: usize,
 }
 
 /// Of the thread.
@@ -61,7 +73,8 @@ impl Drain {
     }
 
     fn refusal(&self) -> Result<(), WriteFailure> {
-        self.refusal.lock().clone().map_or(Ok(()), Err)
+        let refusal = self.refusal.lock().clone();
+        refusal.map_or(Ok(()), |refusal| Err(refusal.failure))
     }
 }
 
@@ -146,23 +159,36 @@ impl Database {
 
     /// Before a round goes into the journal. An error: it may not.
     pub(in crate::storage) fn make_way(&self) -> Result<(), WriteFailure> {
-        self.deferred.drain.refusal()?;
-        match self.must_drain() {
-            true => self.drain(),
-            false => Ok(()),
+        let mut result = self.deferred.drain.refusal();
+        if result.is_ok() && self.must_drain() {
+            result = self.drain();
         }
+        result.or_else(|failure| self.tolerate_full_disk(failure))
+    }
+
+    /// Returns `Ok` if the journal may continue although RocksDB rejects writes with this failure.
+    fn tolerate_full_disk(&self, failure: WriteFailure) -> Result<(), WriteFailure> {
+        let refusal = self.deferred.drain.refusal.lock().clone();
+        let added = |refusal: Refusal| {
+            let now = self.deferred.young_bytes();
+            now.saturating_sub(refusal.young_bytes)
+        };
+        let is_tolerated = failure.reason == Reason::StorageFull
+            && matches!(self.gauge.left(), Room::Short { .. })
+            && refusal.map_or(0, added) < self.deferred.bytes_max;
+        if is_tolerated { Ok(()) } else { Err(failure) }
     }
 
     /// Whether RocksDB takes writes. It does not wait for a drain, which will tell the same.
     pub(in crate::storage) fn probe_rocksdb(&self) -> Result<(), WriteFailure> {
         match self.deferred.drain.writing.try_lock() {
-            Some(_writing) => self.write_probe(),
+            Some(_writing) => self.write_probe().or_else(|it| self.tolerate_full_disk(it)),
             None => Ok(()),
         }
     }
 
     fn write_probe(&self) -> Result<(), WriteFailure> {
-        self.write_piece(self.or_probe(WriteBatch::default()), None)
+        self.write_piece(WriteBatch::default(), None)
     }
 
     pub(super) fn write_piece(
@@ -187,7 +213,13 @@ impl Database {
         if drains {
             taken = taken.and_then(|()| self.write_layers());
         }
-        *drain.refusal.lock() = taken.clone().err();
+        let young_bytes = self.deferred.young_bytes();
+        let mut refusal = drain.refusal.lock();
+        let young_bytes = refusal.as_ref().map_or(young_bytes, |it| it.young_bytes);
+        *refusal = taken.clone().err().map(|failure| Refusal {
+            failure,
+            young_bytes,
+        });
         taken
     }
 

@@ -155,8 +155,12 @@ impl Deferred {
         self.layers.write().old = None;
     }
 
+    fn young_bytes(&self) -> usize {
+        self.layers.read().young.bytes
+    }
+
     fn is_overfull(&self) -> bool {
-        self.layers.read().young.bytes >= 2 * self.bytes_max
+        self.young_bytes() >= 2 * self.bytes_max
     }
 }
 

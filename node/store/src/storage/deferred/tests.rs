@@ -118,7 +118,7 @@ fn a_store_reads_like_a_map_wherever_its_changes_are() {
                 0 => database.drain().unwrap(),
                 // As a drain that is under way.
                 1 | 2 => drop(database.deferred.next_to_drain()),
-                3 => database.flush(true).unwrap(),
+                3 => assert!(database.flush(true).unwrap()),
                 4 => held = (database.frozen(SHARD, &FAMILIES), model.clone()),
                 // What is not read stays appended.
                 5..8 => continue,
@@ -403,4 +403,24 @@ fn what_died_is_noted_only_when_rocksdb_has_its_deletion() {
         });
         assert!(drained.is_ok() && !database.dead.is_empty());
     }
+}
+
+#[test]
+fn on_a_full_disk_the_journal_accepts_one_more_layer_than_rocksdb() {
+    let folder = tempfile::tempdir().unwrap();
+    let database = open(folder.path());
+    let (free, total) = (RESERVE_BYTES / 2, 100 * RESERVE_BYTES);
+    database.gauge.set(Room { free, total });
+    let (reason, message) = (Reason::StorageFull, "no space".into());
+    *database.deferred.drain.refusal.lock() = Some(super::drain::Refusal {
+        failure: WriteFailure { reason, message },
+        young_bytes: 0,
+    });
+    let value = Bytes::from(vec![0; database.deferred.bytes_max / 4]);
+    let is_accepted = |number: &u16| {
+        let mut changes = Changes::default();
+        changes.put(Family::Objects, &key(SHARD, *number), value.clone());
+        database.sync(changes, database.feature_level()).is_ok()
+    };
+    assert_eq!((0..10).take_while(is_accepted).count(), 4);
 }

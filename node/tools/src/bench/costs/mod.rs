@@ -45,7 +45,7 @@ pub async fn run(args: &CostsArgs) -> anyhow::Result<()> {
     drop(local);
     let measured = measured?;
     let machine = Machine {
-        cores: std::thread::available_parallelism().map_or(1, usize::from),
+        cores: understudy_ports::machine::Machine::current().processors(),
         in_sync: args.cluster.in_sync,
         shards,
     };
