@@ -160,6 +160,9 @@ pub const RECORDS_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 pub const STREAM_CREDIT_BYTES: u64 = 8 * 1024 * 1024;
 /// The same for records that are read from the store, for copies that catch up. The streams of a data thread to one node share it.
 pub const CATCH_UP_BYTES: u64 = 8 * 1024 * 1024;
+/// Messages that wait at a node for one other node. Beyond three quarters of it only those that somebody waits for are queued; the
+/// others are dropped and requested again.
+pub const PEER_QUEUE_BYTES_MAX: usize = 96 * 1024 * 1024;
 /// The least share of a stream, and about what a copy gets before its first acknowledgement.
 pub const CATCH_UP_STEP_BYTES: usize = 64 * 1024;
 /// Objects compared in one page.
@@ -234,7 +237,7 @@ pub const ADMIN_CONNECTIONS_MAX: usize = 256;
 pub const LONG_STREAM_CONNECTIONS_MAX: usize = 128;
 /// The time for the TLS handshake of a new connection, and then for its first 24 bytes.
 pub const FIRST_WORDS_MS_MAX: u64 = 10_000;
-/// The time in which the body of a request [over HTTP](http.md) has to arrive, and an answer or event has to be read; the
+/// The time in which the body of a request [over HTTP](http.md), or another 64 KiB of it, has to arrive, and an answer or event has to be read; the
 /// connection ends.
 pub const HTTP_WAIT_MS_MAX: u64 = 60_000;
 /// Logins at [the page](operating.md#the-page-for-browsers) of a process; the oldest one ends.

@@ -14,9 +14,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::transport::Channel;
 use understudy_proto::limits::LONG_STREAM_CONNECTIONS_MAX;
 
-/// How long a connection may be silent before it is asked, and how long the answer may take.
-const KEEP_ALIVE: Duration = Duration::from_secs(2);
-
 const STREAM_WINDOW: u32 = 4 * 1024 * 1024;
 /// A reader has a stream for each shard. What waits on them all has to stay below what h2 takes of small frames.
 const READER_WINDOW: u32 = 256 * 1024;
@@ -38,6 +35,9 @@ pub struct Channels {
     /// Those apart from the others, and what is left of their number.
     crowd: Arc<Open>,
     places: Arc<Semaphore>,
+    /// How long the response to a ping may take.
+    ping_timeout: Duration,
+    transfers: Arc<Open>,
 }
 
 /// The connections of one reader, one to each address. They end with the last clone and the streams on them; beyond a number of
@@ -57,6 +57,8 @@ impl fmt::Debug for Channels {
 impl Channels {
     pub fn new(connector: Connector) -> Channels {
         Channels {
+            ping_timeout: connector.timeouts().keepalive(),
+            transfers: Arc::default(),
             connector,
             runtime: None,
             open: Arc::default(),
@@ -70,6 +72,15 @@ impl Channels {
         Channels {
             runtime: Some(runtime),
             ..self
+        }
+    }
+
+    /// Other connections, for large requests. A ping waits behind them, and they do not delay the small ones.
+    pub fn for_transfers(&self) -> Channels {
+        Channels {
+            open: self.transfers.clone(),
+            ping_timeout: self.connector.timeouts().transfer_timeout(),
+            ..self.clone()
         }
     }
 
@@ -110,7 +121,8 @@ impl Channels {
     fn connect(&self, address: &str, stream_window: u32) -> Result<Channel, String> {
         let _there = self.runtime.as_ref().map(Handle::enter);
         self.connector.channel(address, |endpoint| {
-            kept_alive(endpoint, KEEP_ALIVE)
+            kept_alive(endpoint, self.connector.timeouts().keepalive())
+                .keep_alive_timeout(self.ping_timeout)
                 .initial_stream_window_size(stream_window)
                 .initial_connection_window_size(16 * 1024 * 1024)
         })

@@ -9,6 +9,7 @@ mod address;
 pub mod date;
 mod flags;
 mod layers;
+mod network;
 mod reached;
 mod relay;
 mod section;
@@ -19,6 +20,7 @@ pub use address::{is_loopback, is_unspecified, split_address};
 pub use date::moment;
 pub use flags::SettingFlags;
 pub use layers::{Given, Layers, Loaded, Source, load};
+pub use network::Network;
 pub use reached::Reached;
 pub use relay::RelayConfig;
 pub use section::{Described, Section, described};
@@ -220,6 +222,8 @@ section! {
         listen: Listen = Listen::default(),
         /// Under which addresses others reach it.
         advertise: ManagerAdvertise = ManagerAdvertise::default(),
+        /// Timeouts of connections.
+        network: Network = Network::default(),
         /// Raft.
         raft: Raft = Raft::default(),
         /// Encryption.
@@ -315,6 +319,8 @@ section! {
         listen: Listen = Listen::default(),
         /// Under which addresses others reach it.
         advertise: NodeAdvertise = NodeAdvertise::default(),
+        /// Timeouts of connections.
+        network: Network = Network::default(),
         /// Encryption.
         tls: TlsSettings = TlsSettings::default(),
         /// The audit log.

@@ -1,5 +1,6 @@
 //! How a process reaches others: an address becomes a channel, in plain text or over TLS.
 
+use crate::config::Network;
 use crate::share::MEMBER;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +16,7 @@ pub struct Connector {
     ending: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
     /// Whether a member of the cluster connects.
     member: bool,
+    network: Network,
 }
 
 impl Connector {
@@ -34,6 +36,7 @@ impl Connector {
             open: Arc::new(Endpoint::connect_lazy),
             ending: Arc::new(Vec::new),
             member: false,
+            network: Network::default(),
         }
     }
 
@@ -55,6 +58,15 @@ impl Connector {
             ending: Arc::new(ending),
             ..Connector::plain()
         }
+    }
+
+    pub fn with_timeouts(self, network: &Network) -> Connector {
+        let network = network.clone();
+        Connector { network, ..self }
+    }
+
+    pub fn timeouts(&self) -> &Network {
+        &self.network
     }
 
     /// Whose certificates end soon, among those that take part in connections here.
@@ -87,6 +99,9 @@ impl std::fmt::Debug for Connector {
         f.write_str("Connector")
     }
 }
+
+/// A request of this size gets a connection for transfers. On an ordinary one it could hold up a ping, and so break the connection.
+pub const LARGE_REQUEST_BYTES: usize = 64 * 1024;
 
 /// The limits of a connection that stays: whoever says nothing for so long is asked, and given up when it does not answer for as long.
 pub fn kept_alive(endpoint: Endpoint, silence: Duration) -> Endpoint {

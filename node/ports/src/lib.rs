@@ -27,6 +27,7 @@ pub mod data_folder;
 pub mod log_files;
 pub mod machine;
 pub mod process;
+pub mod progress;
 pub mod room_to_start;
 pub mod stop;
 pub mod telemetry;

@@ -19,6 +19,7 @@ pub use listener::Listener;
 pub use port::{Port, connections, http_connections};
 
 use crate::access::Guard;
+use crate::config::Network;
 use crate::stop::Stop;
 use counted::Counted;
 use futures::stream::{Stream, unfold};
@@ -30,9 +31,6 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tonic::service::Routes;
 use tonic::transport::Server;
-
-/// How long the answer to a ping may take. Over a slow connection the ping waits behind all that was sent before.
-const PING_LIMIT: Duration = Duration::from_secs(30);
 
 /// What a client may send on one stream before anybody reads it, and on all streams of a connection.
 ///
@@ -55,9 +53,14 @@ const GIVEN_UP_MAX: usize = 2_000;
 /// A gRPC server as every port of ours has it: connections whose other end is gone are noticed, and a call that stands still or is
 /// given up is no other one's business.
 pub fn server() -> Server {
+    server_with(&Network::default())
+}
+
+/// The same with configured timeouts.
+pub fn server_with(network: &Network) -> Server {
     Server::builder()
         .http2_keepalive_interval(Some(Duration::from_secs(5)))
-        .http2_keepalive_timeout(Some(PING_LIMIT))
+        .http2_keepalive_timeout(Some(network.transfer_timeout()))
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .http2_max_pending_accept_reset_streams(Some(GIVEN_UP_MAX))

@@ -13,6 +13,7 @@ pub mod detector;
 pub mod evaluate;
 pub mod features;
 pub mod fence;
+pub mod flow;
 pub mod invariants;
 pub mod mutant;
 pub mod object;

@@ -1,43 +1,48 @@
-//! Outgoing messages between data nodes: one ordered stream to each other node, fed by all data threads, over a connection of its own
-//! that one of them serves.
+//! Outgoing messages between data nodes: one stream to each other node, fed by all data threads, over a connection of its own that one
+//! of them serves. The messages of a shard stay in order. [`understudy_protocol::flow`] decides how shards share the stream.
 //!
 //! A stream that breaks is opened again after a pause; what was on it, and what gathers beyond the bound, is lost. The
 //! protocol expects that: whoever waits asks again.
+//!
+//! The peer's receipts count as activity, so a connection gets a keep-alive ping only when no bytes have arrived for a while. The ping
+//! then waits behind one send window at most, however large a record is.
+
+mod breaks;
+mod outbox;
+mod parts;
+
+pub use parts::Joiner;
 
 use crate::directory::Directory;
+use breaks::Breaks;
 use bytes::Bytes;
+use outbox::{GATHER, Outbox};
 use parking_lot::{Mutex, RwLock};
-use prost::Message as _;
+use parts::Splitter;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
+use tonic::transport::Channel;
+use tonic::{Code, Status, Streaming};
 use understudy_ports::channels::Channels;
-use understudy_ports::wire::peer;
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX;
 use understudy_proto::no_answer::why_no_answer;
+use understudy_proto::v1::peer_client::PeerClient;
 use understudy_proto::v1::peer_message::Kind;
 use understudy_proto::v1::replication_client::ReplicationClient;
 use understudy_proto::{ClusterId, NodeId, ProcessId, ShardId, v1};
 use understudy_protocol::control::leaving::Stage;
-use understudy_protocol::object::Object;
+use understudy_protocol::flow::{Batch, Piece};
+use understudy_protocol::shard::effect::{Bulk, InTransit};
 use understudy_protocol::shard::message::Message;
 
-/// Bytes that wait for one peer; beyond it further messages are dropped.
-const WAITING_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Bytes of one batch, unless a single message is larger.
-const BATCH_BYTES: usize = 1024 * 1024;
-/// How long a message waits for others for which nobody waits either. The pulses of all shards of a node, and the answers to
-/// them, so make one batch each, and under load the records of many writes, and what acknowledges them; a lease lasts a hundred
-/// times as long.
-const GATHER: Duration = Duration::from_millis(5);
-/// How often a node that stops says so to those for whom it has nothing else.
-const TELL_EVERY: Duration = Duration::from_millis(100);
+/// Batches between the outbox and the connection.
+const BATCHES_WAITING: usize = 4;
 /// Before a broken stream is opened again.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -62,20 +67,11 @@ pub struct SentBytes {
     pub full_copies: AtomicU64,
 }
 
-#[derive(Default)]
-struct Outbox {
-    waiting: Mutex<Queued>,
-    arrived: Notify,
-}
-
-#[derive(Default)]
-struct Queued {
-    messages: Vec<(ShardId, Message)>,
-    bytes: usize,
-    /// Somebody waits for one of them, or for a batch without any.
-    urgent: bool,
-    /// When the last batch went.
-    taken: Option<Instant>,
+/// Why a stream ended.
+enum Ended {
+    /// The peer was not reached, or refused the stream.
+    NotOpened(String),
+    Broke(String),
 }
 
 impl Peers {
@@ -103,14 +99,27 @@ impl Peers {
         &self.sent
     }
 
-    fn count(&self, message: &v1::PeerMessage) {
-        let counter = match message.kind {
+    /// A message counts when its first piece is sent.
+    fn count(&self, piece: &Piece<v1::PeerMessage>) {
+        let counter = match piece.message.as_ref().and_then(|it| it.kind.as_ref()) {
             Some(Kind::Records(_)) => &self.sent.records,
             Some(Kind::Delta(_)) => &self.sent.deltas,
             Some(Kind::Chunk(_)) => &self.sent.full_copies,
             _ => return,
         };
-        counter.fetch_add(message.encoded_len() as u64, Relaxed);
+        counter.fetch_add(piece.message_bytes as u64, Relaxed);
+    }
+
+    /// Whether the send queue to that node needs more data of this kind.
+    pub fn has_room(&self, to: NodeId, bulk: Bulk) -> bool {
+        let outbox = self.outboxes.lock().get(&to).cloned();
+        outbox.is_none_or(|outbox| outbox.inspect(|queue| queue.has_room(bulk)))
+    }
+
+    /// The records of the shard that still wait for that node.
+    pub fn in_transit(&self, to: NodeId, shard: ShardId) -> Option<InTransit> {
+        let outbox = self.outboxes.lock().get(&to).cloned()?;
+        outbox.inspect(|queue| queue.in_transit(shard))
     }
 
     /// Puts a message on the way. Never waits. `awaited`: somebody waits for it.
@@ -138,249 +147,133 @@ impl Peers {
     }
 
     async fn run(self: Arc<Self>, to: NodeId, outbox: Arc<Outbox>) {
+        let mut breaks = Breaks::default();
         loop {
             // To a node that was removed nothing is sent any more.
             outbox.has_some().await;
-            if let Err(why) = self.stream(to, &outbox).await {
-                tracing::debug!(%to, %why, "the stream to a node broke");
+            match self.stream(to, &outbox).await {
+                Ended::NotOpened(why) => {
+                    tracing::debug!(%to, %why, "cannot open a stream to a node")
+                }
+                Ended::Broke(why) => match breaks.count(Instant::now()) {
+                    Some(times) => tracing::warn!(
+                        %to, times, %why,
+                        "the replication stream to a node keeps breaking; check the link, or raise network.keepalive_ms"
+                    ),
+                    None => tracing::debug!(%to, %why, "the stream to a node broke"),
+                },
             }
             tokio::time::sleep(PAUSE).await;
-            *outbox.waiting.lock() = Queued::default();
+            outbox.reset();
         }
     }
 
-    /// One stream, until it breaks.
-    async fn stream(&self, to: NodeId, outbox: &Outbox) -> Result<(), String> {
-        let address = self
-            .directory
-            .read()
-            .internal_address(to)
-            .ok_or("its address is not known")?;
-        let channel = self.channels.get(&address)?;
-        let mut client = ReplicationClient::new(channel)
-            .max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX);
-        let (batches, stream) = mpsc::channel(4);
-        let delivery = client.deliver(ReceiverStream::new(stream));
-        tokio::pin!(delivery);
-        let ended = |ended: Result<_, Status>| match ended {
-            Ok(_) => format!("{address} closed it"),
-            Err(status) => match Failure::from_status(&status) {
-                Some(failure) => format!("{address}: {failure}"),
-                None => why_no_answer(&address, &status),
-            },
+    /// One stream, until it ends.
+    async fn stream(&self, to: NodeId, outbox: &Outbox) -> Ended {
+        let Some(address) = self.directory.read().internal_address(to) else {
+            return Ended::NotOpened("its address is not known".to_string());
         };
-        loop {
-            tokio::select! {
-                end = &mut delivery => return Err(ended(end)),
-                permit = batches.reserve() => {
-                    let permit = permit.map_err(|_| "closed")?;
-                    tokio::select! {
-                        end = &mut delivery => return Err(ended(end)),
-                        messages = outbox.take(GATHER) => permit.send(self.batch(to, messages)),
-                    }
+        let channel = match self.channels.get(&address) {
+            Ok(channel) => channel,
+            Err(why) => return Ended::NotOpened(why),
+        };
+        let mut client =
+            PeerClient::new(channel).max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX);
+        let (batches, stream) = mpsc::channel(BATCHES_WAITING);
+        let end = match client.send(ReceiverStream::new(stream)).await {
+            Ok(receipts) => {
+                let receipts = take_receipts(receipts.into_inner(), outbox);
+                self.send_until(receipts, to, outbox, batches).await
+            }
+            Err(status) if status.code() == Code::Unimplemented => {
+                // Without a window, a ping may wait behind megabytes.
+                match self.channels.for_transfers().get(&address) {
+                    Ok(channel) => self.stream_without_receipts(channel, to, outbox).await,
+                    Err(why) => return Ended::NotOpened(why),
                 }
             }
+            Err(status) => return Ended::NotOpened(describe(&address, &status)),
+        };
+        Ended::Broke(match end {
+            Ok(()) => format!("{address} closed it"),
+            Err(status) => describe(&address, &status),
+        })
+    }
+
+    /// The stream to a node of a release that has no `Peer` service.
+    async fn stream_without_receipts(
+        &self,
+        channel: Channel,
+        to: NodeId,
+        outbox: &Outbox,
+    ) -> Result<(), Status> {
+        outbox.disable_window();
+        let mut client =
+            ReplicationClient::new(channel).max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX);
+        let (batches, stream) = mpsc::channel(BATCHES_WAITING);
+        let delivery = async { client.deliver(ReceiverStream::new(stream)).await.map(drop) };
+        self.send_until(delivery, to, outbox, batches).await
+    }
+
+    /// Sends batches until the call ends, and returns how it ended.
+    async fn send_until(
+        &self,
+        call: impl Future<Output = Result<(), Status>>,
+        to: NodeId,
+        outbox: &Outbox,
+        batches: mpsc::Sender<v1::PeerBatch>,
+    ) -> Result<(), Status> {
+        let sending = async {
+            let mut splitter = Splitter::default();
+            while let Ok(permit) = batches.reserve().await {
+                permit.send(self.batch(to, outbox.take(GATHER).await, &mut splitter));
+            }
+        };
+        tokio::select! {
+            biased;
+            end = call => end,
+            () = sending => Ok(()),
         }
     }
 
-    fn batch(&self, to: NodeId, messages: Vec<(ShardId, Message)>) -> v1::PeerBatch {
+    fn batch(
+        &self,
+        to: NodeId,
+        batch: Batch<v1::PeerMessage>,
+        splitter: &mut Splitter,
+    ) -> v1::PeerBatch {
         v1::PeerBatch {
             cluster_id: Bytes::copy_from_slice(&self.cluster.to_bytes()),
             from_node: self.me.node.0,
             from_store: Bytes::copy_from_slice(&self.me.store.to_bytes()),
             from_incarnation: self.me.incarnation.0,
             to_node: to.0,
-            messages: messages
+            messages: batch
+                .pieces
                 .into_iter()
-                .map(|(shard, message)| peer::encode(shard, message))
-                .inspect(|message| self.count(message))
+                .inspect(|piece| self.count(piece))
+                .map(|piece| splitter.encode(piece))
                 .collect(),
             feature_level: self.directory.read().settings().feature_level.0,
             stop_stage: self.stage.load(Relaxed),
+            receipt: batch.receipt.unwrap_or(0),
         }
     }
 }
 
-impl Outbox {
-    fn push(&self, shard: ShardId, message: Message, awaited: bool) {
-        let size = weight(&message);
-        let mut waiting = self.waiting.lock();
-        // The record of a lone write waits for no others.
-        let urgent = awaited || matches!(message, Message::Records(_)) && waiting.has_rested();
-        if waiting.bytes + size > WAITING_BYTES_MAX && !waiting.messages.is_empty() {
-            return;
-        }
-        waiting.bytes += size;
-        waiting.messages.push((shard, message));
-        if waiting.messages.len() == 1 || (urgent && !waiting.urgent) {
-            self.arrived.notify_one();
-        }
-        waiting.urgent |= urgent;
+async fn take_receipts(
+    mut receipts: Streaming<v1::PeerReceipt>,
+    outbox: &Outbox,
+) -> Result<(), Status> {
+    while let Some(receipt) = receipts.message().await? {
+        outbox.on_receipt(receipt.number);
     }
-
-    /// A batch is to go soon, whatever it has; `now`: at once.
-    fn tell(&self, now: bool) {
-        let mut waiting = self.waiting.lock();
-        if now
-            || waiting
-                .taken
-                .is_none_or(|taken| taken.elapsed() >= TELL_EVERY)
-        {
-            waiting.urgent = true;
-            self.arrived.notify_one();
-        }
-    }
-
-    /// What gathered, up to the size of a batch; waits for the first, and so much longer while nobody waits for any of it.
-    async fn take(&self, gather: Duration) -> Vec<(ShardId, Message)> {
-        self.has_some().await;
-        let urgent = self.wait_for(|waiting| waiting.urgent);
-        // Either way there is a batch.
-        let _ = tokio::time::timeout(gather, urgent).await;
-        self.waiting.lock().take_batch()
-    }
-
-    async fn has_some(&self) {
-        let has_some = |waiting: &Queued| waiting.urgent || !waiting.messages.is_empty();
-        self.wait_for(has_some).await;
-    }
-
-    async fn wait_for(&self, holds: impl Fn(&Queued) -> bool) {
-        loop {
-            let arrived = self.arrived.notified();
-            if holds(&self.waiting.lock()) {
-                return;
-            }
-            arrived.await;
-        }
-    }
+    Ok(())
 }
 
-impl Queued {
-    fn has_rested(&self) -> bool {
-        self.taken.is_none_or(|taken| taken.elapsed() >= GATHER)
-    }
-
-    fn take_batch(&mut self) -> Vec<(ShardId, Message)> {
-        self.taken = Some(Instant::now());
-        if self.bytes <= BATCH_BYTES {
-            (self.bytes, self.urgent) = (0, false);
-            return std::mem::take(&mut self.messages);
-        }
-        // The rest waited for long enough.
-        self.urgent = true;
-        let mut bytes = 0;
-        let mut count = 0;
-        for (_, message) in &self.messages {
-            let size = weight(message);
-            if count > 0 && bytes + size > BATCH_BYTES {
-                break;
-            }
-            bytes += size;
-            count += 1;
-        }
-        self.bytes -= bytes;
-        let rest = self.messages.split_off(count);
-        std::mem::replace(&mut self.messages, rest)
-    }
-}
-
-fn weight(message: &Message) -> usize {
-    64 + match message {
-        Message::Records(records) => records.records.iter().map(|r| r.size() + 8).sum(),
-        Message::CopyChunk(chunk) => {
-            let objects = chunk.objects.iter();
-            let bytes: usize = objects.map(|(key, o)| key.len() + object_weight(o)).sum();
-            bytes + chunk.dedup.len() * 64
-        }
-        Message::Delta(chunk) => {
-            let objects = chunk.objects.iter();
-            let bytes: usize = objects
-                .map(|(key, o)| key.len() + o.as_ref().map_or(0, object_weight))
-                .sum();
-            bytes + chunk.dedup.len() * 64
-        }
-        Message::Submit(submit) => {
-            let orphans = submit.orphans.iter();
-            orphans
-                .map(|o| o.record.bytes.len() + 24 * o.epoch_starts.len() + 8)
-                .sum()
-        }
-        Message::Submitted(submitted) => submitted.reconciled.len() * 48,
-        Message::Scrubbed(scrubbed) => {
-            let entries = scrubbed.entries.iter();
-            entries.map(|entry| entry.key.len() + 40).sum()
-        }
-        _ => 0,
-    }
-}
-
-fn object_weight(object: &Object) -> usize {
-    let components = object.components.iter();
-    components.map(|c| c.name.len() + c.value.size() + 24).sum()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use futures::poll;
-    use std::pin::pin;
-    use understudy_proto::{Epoch, LogPosition};
-    use understudy_protocol::shard::message::{Pulse, Records, Reject};
-
-    fn pulse() -> Message {
-        Message::Pulse(Pulse {
-            epoch: Epoch(1),
-            position: LogPosition::ZERO,
-            base: LogPosition::ZERO,
-            echo: None,
-            commit: LogPosition::ZERO,
-            stream: 1,
-            beacon: None,
-            held_back_after: None,
-        })
-    }
-
-    fn awaited() -> Message {
-        Message::Reject(Reject { epoch: Epoch(1) })
-    }
-
-    fn shards(messages: &[(ShardId, Message)]) -> Vec<u64> {
-        messages.iter().map(|(shard, _)| shard.0).collect()
-    }
-
-    #[tokio::test]
-    async fn pulses_go_together_or_with_the_first_message_that_somebody_waits_for() {
-        let (outbox, long) = (Outbox::default(), Duration::from_secs(3_600));
-        let mut taken = pin!(outbox.take(long));
-        assert!(poll!(&mut taken).is_pending());
-        for shard in 1..=3 {
-            outbox.push(ShardId(shard), pulse(), false);
-            assert!(poll!(&mut taken).is_pending());
-        }
-        outbox.push(ShardId(4), awaited(), true);
-        assert_eq!(shards(&taken.await), [1, 2, 3, 4]);
-        // What nobody waits for does not wait for ever either.
-        outbox.push(ShardId(5), pulse(), false);
-        assert_eq!(shards(&outbox.take(Duration::ZERO).await), [5]);
-        outbox.push(ShardId(6), awaited(), true);
-        assert_eq!(shards(&outbox.take(long).await), [6]);
-    }
-
-    #[tokio::test]
-    async fn the_records_of_a_lone_write_wait_for_no_others() {
-        let outbox = Outbox::default();
-        outbox.push(ShardId(1), pulse(), false);
-        let records = Message::Records(Records {
-            epoch: Epoch(1),
-            stream: 1,
-            records: Vec::new(),
-            commit: LogPosition::ZERO,
-            may_wait: true,
-        });
-        outbox.push(ShardId(2), records, false);
-        let taken = outbox.take(Duration::from_secs(3_600)).await;
-        assert_eq!(shards(&taken), [1, 2]);
+fn describe(address: &str, status: &Status) -> String {
+    match Failure::from_status(status) {
+        Some(failure) => format!("{address}: {failure}"),
+        None => why_no_answer(address, status),
     }
 }

@@ -66,7 +66,7 @@ async fn live(config: ManagerConfig, process: Process) -> Result<(), RoleError> 
     ));
     let control = ClusterControl::start(group.clone(), control_settings(&config));
     let failovers = Failovers::default();
-    let channels = Channels::new(process.transport.connector());
+    let channels = Channels::new(process.transport.connector().with_timeouts(&config.network));
     tokio::spawn(failovers.clone().follow(group.clone(), channels));
     let Process {
         public,
@@ -85,7 +85,7 @@ async fn live(config: ManagerConfig, process: Process) -> Result<(), RoleError> 
     );
     let (servers, ended) = stopper();
     let internal = tokio::spawn(listening::serve(
-        listening::server(),
+        listening::server_with(&config.network),
         ports.internal(internal_routes(&group, control.clone())),
         internal,
         connections_max.internal,
@@ -110,7 +110,7 @@ async fn live(config: ManagerConfig, process: Process) -> Result<(), RoleError> 
     );
     tokio::spawn(health::run(group.clone(), admin.clone(), stop.clone()));
     let public = tokio::spawn(listening::serve(
-        listening::server(),
+        listening::server_with(&config.network),
         routes,
         public,
         connections_max.public,
@@ -242,7 +242,7 @@ async fn start(
         initial_managers,
         internal_address: advertised(&config.advertise.internal, process.bound.internal),
         raft: raft_settings(config),
-        connector: process.transport.connector(),
+        connector: process.transport.connector().with_timeouts(&config.network),
     });
     group.await.map_err(|error| match error {
         StartError::FolderUnusable(why) => RoleError::FolderUnusable(why),

@@ -1,7 +1,8 @@
 //! Calls to the other managers, over the `Raft` service of `internal.proto`.
 //!
 //! One connection a manager for the log, votes and heartbeats (HTTP/2 keeps them apart) and a further one for
-//! snapshots. Connections are made when needed and made again when they break; how long to wait between attempts is
+//! snapshots and large appends, behind which a keep-alive ping may wait long.
+//! Connections are made when needed and made again when they break; how long to wait between attempts is
 //! openraft's backoff. Every call has a limit here, which holds instead of openraft's, and says for whom and of which cluster
 //! it is. Heartbeats tell the round trip.
 
@@ -33,7 +34,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
-use understudy_ports::connector::{Connector, kept_alive};
+use understudy_ports::connector::{Connector, LARGE_REQUEST_BYTES, kept_alive};
+use understudy_ports::progress::Progress;
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX;
 use understudy_proto::v1::raft_client::RaftClient;
@@ -42,8 +44,6 @@ use understudy_proto::v1::{RaftRequest, SnapshotChunk};
 
 /// Bytes of a snapshot in one message.
 pub(super) const CHUNK_BYTES: usize = 1024 * 1024;
-/// A connection that says nothing for so long, asked, is given up.
-const KEEP_ALIVE: Duration = Duration::from_secs(1);
 /// The longest time for a call that carries little, as a rule: several times the longest round trip that managers can have. One that
 /// hangs holds up the next heartbeat for so long.
 const CALL_LIMIT: Duration = Duration::from_secs(1);
@@ -78,7 +78,7 @@ pub(crate) struct Links {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Lane {
     Calls,
-    Snapshots,
+    Transfers,
 }
 
 impl Links {
@@ -140,10 +140,16 @@ impl Links {
             .max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX))
     }
 
+    /// How long a connection may be silent before it gets a ping. Managers depend on each other more than nodes do.
+    fn keepalive(&self) -> Duration {
+        self.connector.timeouts().keepalive() / 2
+    }
+
     /// A connection of its own, for an address that may be nobody's.
     pub(super) fn once(&self, address: &str) -> Result<Channel, String> {
-        self.connector
-            .channel(address, |endpoint| endpoint.connect_timeout(KEEP_ALIVE))
+        self.connector.channel(address, |endpoint| {
+            endpoint.connect_timeout(self.keepalive())
+        })
     }
 
     pub(super) fn channel(&self, address: &str, lane: Lane) -> Result<Channel, String> {
@@ -151,7 +157,12 @@ impl Links {
         if let Some(channel) = channels.get(&(address.to_string(), lane)) {
             return Ok(channel.clone());
         }
-        let shape = |endpoint| kept_alive(endpoint, KEEP_ALIVE);
+        let ping_timeout = match lane {
+            Lane::Calls => self.keepalive(),
+            Lane::Transfers => self.connector.timeouts().transfer_timeout(),
+        };
+        let shape =
+            |endpoint| kept_alive(endpoint, self.keepalive()).keep_alive_timeout(ping_timeout);
         let channel = self.connector.channel(address, shape)?;
         channels.insert((address.to_string(), lane), channel.clone());
         Ok(channel)
@@ -221,8 +232,15 @@ impl Peer {
             from_folder: self.links.identity.admission().folder(),
             target_folder: self.to_call(bound)?,
         };
-        let mut client = self.client(Lane::Calls)?;
-        let limit = self.links.call_limit + for_bytes(request.payload.len());
+        let (lane, limit) = match request.payload.len() < LARGE_REQUEST_BYTES {
+            true => (Lane::Calls, self.links.call_limit),
+            false => (
+                Lane::Transfers,
+                self.links.connector.timeouts().transfer_timeout(),
+            ),
+        };
+        let mut client = self.client(lane)?;
+        let limit = limit + for_bytes(request.payload.len());
         let answer = with_own_limit(tokio::time::timeout(limit, client.call(request))).await;
         let answer = answer.map_err(|_| RPCError::Timeout(self.timeout(kind, limit)))?;
         let answer = answer.map_err(|status| self.refused(&status))?;
@@ -271,8 +289,9 @@ impl Peer {
         bound: &str,
         header: Bytes,
         data: Bytes,
+        progress: Progress,
     ) -> Result<SnapshotResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let mut client = self.client(Lane::Snapshots)?;
+        let mut client = self.client(Lane::Transfers)?;
         let admission = self.links.identity.admission();
         let first = SnapshotChunk {
             cluster_id: self.links.identity.to_wire().into(),
@@ -282,7 +301,8 @@ impl Peer {
             target_folder: self.to_call(bound)?,
         };
         let sent = self.links.parts_sent.clone();
-        let parts = chunks(first, data).inspect(move |_| {
+        let parts = chunks(first, data).inspect(move |part| {
+            progress.add(part.data.len());
             sent.fetch_add(1, Ordering::Relaxed);
         });
         let answer = client
@@ -381,11 +401,15 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         };
         let header =
             codec::encode_bytes(&header).map_err(|error| StreamingError::from(broken(&error)))?;
-        let limit = SNAPSHOT_LIMIT + for_bytes(snapshot.snapshot.len());
+        // The last parts are still in buffers when they count as sent.
+        let (limit, progress) = (
+            SNAPSHOT_LIMIT + for_bytes(4 * CHUNK_BYTES),
+            Progress::default(),
+        );
         let bound = self.bound();
         let sending = async {
             let answer = self
-                .send_snapshot(&bound, header, snapshot.snapshot)
+                .send_snapshot(&bound, header, snapshot.snapshot, progress.clone())
                 .await?;
             if let Some(last) = snapshot.meta.last_log_id.filter(|_| answer.vote == vote) {
                 let acknowledged = self.links.acknowledged();
@@ -395,7 +419,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         };
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
-            sent = tokio::time::timeout(limit, sending) => match sent {
+            sent = progress.unless_stalled(limit, 1, sending) => match sent {
                 Ok(answer) => answer.map_err(StreamingError::from),
                 Err(_) => Err(StreamingError::Timeout(self.timeout(Kind::Append, limit))),
             },

@@ -92,7 +92,7 @@ pub const fn needs_of(call: Call) -> Needs {
         | Call::BackupRestoreShard => Cluster(Admin),
         Call::RaftCall | Call::RaftInstallSnapshot | Call::RaftForward => MANAGERS,
         Call::RaftGreet => MANAGERS_AND_ADMINS,
-        Call::ReplicationDeliver => NODES,
+        Call::ReplicationDeliver | Call::PeerSend => NODES,
         Call::HeartbeatRegister | Call::HeartbeatBeat | Call::HeartbeatFollow => NODES,
         Call::HeartbeatRequest => NODES_AND_AGENTS,
         Call::HeartbeatManagers => MEMBERS,

@@ -40,6 +40,11 @@ pub fn http_connections(listener: impl Into<Listener>, max: usize) -> Port {
 /// After an accept that failed, most often because no more files may be opened: it would fail again at once.
 const PAUSE: Duration = Duration::from_millis(50);
 
+/// Unsent bytes in a socket. Without a limit the kernel takes megabytes of a large response, and a ping or its response waits behind
+/// them. Bytes in flight do not count, so long links are not slowed.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES_MAX: u32 = 128 * 1024;
+
 /// A bound port whose connections are accepted.
 pub struct Port {
     listener: Listener,
@@ -136,6 +141,8 @@ impl Port {
                     };
                     // Answers are small and waited for. It fails only on a connection that is gone already.
                     let _ = stream.set_nodelay(true);
+                    #[cfg(target_os = "linux")]
+                    let _ = SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
                     if self.listener.http1 {
                         // A machine that is gone answers no ping. Nor does it acknowledge what a watch sends it now and then.
                         let limit = Duration::from_millis(HTTP_WAIT_MS_MAX);

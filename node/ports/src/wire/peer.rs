@@ -290,6 +290,7 @@ pub fn decode(from: CopyId, message: v1::PeerMessage) -> Result<(ShardId, Messag
             at: to_log_position(m.at),
             digest: m.digest,
         }),
+        Kind::Part(_) => return Err(Malformed("a part in place of a message")),
         Kind::Scrubbed(m) => Message::Scrubbed(Scrubbed {
             epoch: Epoch(m.epoch),
             stream: m.stream,

@@ -56,6 +56,7 @@ pub(super) fn decode(shard: ShardId, m: v1::Records) -> Result<Records, Malforme
         records: records.chain(forwarded).collect::<Result<_, _>>()?,
         commit: to_log_position(m.commit),
         may_wait: m.may_wait,
+        catches_up: false,
     })
 }
 
@@ -142,6 +143,7 @@ mod tests {
             ],
             commit: LogPosition::ZERO,
             may_wait: true,
+            catches_up: false,
         }
     }
 

@@ -59,12 +59,39 @@ pub trait Lease {
     }
 }
 
-/// How much of full copies the process may send, over all its shards.
+/// How much the process may send, over all its shards, and how its links to other nodes progress.
 pub trait Pace {
     /// Whether another chunk may go now.
     fn may_copy(&self, now: Instant) -> bool;
     /// About so many bytes of one went.
     fn copied(&self, bytes: u64, now: Instant);
+
+    /// Whether the send queue to that node needs more data of this kind.
+    fn has_room(&self, to: NodeId, bulk: Bulk) -> bool {
+        let _ = (to, bulk);
+        true
+    }
+
+    /// The records of the shard that still wait in the send queue to that node, if any.
+    fn in_transit(&self, to: NodeId, shard: ShardId) -> Option<InTransit> {
+        let _ = (to, shard);
+        None
+    }
+}
+
+/// What a primary sends to a copy that catches up.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Bulk {
+    Records,
+    Chunks,
+}
+
+/// Records that have not completely left this node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct InTransit {
+    pub first: LogPosition,
+    /// When the other node last confirmed that bytes have arrived.
+    pub progress_at: Instant,
 }
 
 /// Without a bound.

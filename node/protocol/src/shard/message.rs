@@ -102,6 +102,8 @@ pub struct Records {
     pub commit: LogPosition,
     /// Nobody waits for the copy: it may gather records for a moment and write them together.
     pub may_wait: bool,
+    /// The copy is catching up, so live records of other shards go first. Only the sender knows this: it is not on the wire.
+    pub catches_up: bool,
 }
 
 /// From a copy: this is durable here.

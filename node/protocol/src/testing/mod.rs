@@ -6,6 +6,7 @@
 mod clients;
 mod functions;
 mod history;
+mod link;
 #[cfg(feature = "mutants")]
 mod mistakes;
 mod store;
@@ -14,4 +15,5 @@ mod tables;
 pub use clients::KnownClients;
 pub use functions::TestFunctions;
 pub use history::History;
+pub use link::LimitedLink;
 pub use store::{MemoryStore, Part, Reads};

@@ -4,3 +4,4 @@ mod bounds;
 mod catching_up;
 mod process;
 mod rows;
+mod slow_links;

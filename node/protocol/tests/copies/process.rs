@@ -11,19 +11,47 @@ use understudy_protocol::copies::{Copies, Notice, StepOutput};
 use understudy_protocol::record::sent::SentRecord;
 use understudy_protocol::request::{Op, Request};
 use understudy_protocol::shard::Settings;
-use understudy_protocol::shard::effect::{self, Caller, Context, Effect, Input, Lease, Unbounded};
+use understudy_protocol::shard::effect::{
+    self, Bulk, Caller, Context, Effect, InTransit, Input, Lease, Pace,
+};
 use understudy_protocol::shard::message::{Message, Subscribe};
 use understudy_protocol::store::Stored;
-use understudy_protocol::testing::{KnownClients, MemoryStore};
+use understudy_protocol::testing::{KnownClients, LimitedLink, MemoryStore};
 use understudy_protocol::time::{Duration, Instant};
 
 pub const SHARD: ShardId = ShardId(7);
 
-struct Always;
+/// A lease that always holds.
+struct Always {
+    sends_beacons: bool,
+}
 
 impl Lease for Always {
     fn holds(&self, _: ShardId, _: Epoch, _: Instant) -> bool {
         true
+    }
+
+    fn beacon(&self, _: Instant) -> Option<Duration> {
+        self.sends_beacons.then_some(Duration::from_millis(1_000))
+    }
+}
+
+/// Only the link limits what is sent.
+struct LinkPace<'a>(Option<&'a LimitedLink>);
+
+impl Pace for LinkPace<'_> {
+    fn may_copy(&self, _: Instant) -> bool {
+        true
+    }
+
+    fn copied(&self, _: u64, _: Instant) {}
+
+    fn has_room(&self, _: NodeId, bulk: Bulk) -> bool {
+        self.0.is_none_or(|link| link.queue.has_room(bulk))
+    }
+
+    fn in_transit(&self, _: NodeId, shard: ShardId) -> Option<InTransit> {
+        self.0?.queue.in_transit(shard)
     }
 }
 
@@ -41,6 +69,10 @@ pub struct Process {
     pub stream: u64,
     /// All that was sent, and to whom, until somebody takes it.
     pub outbox: VecDeque<(NodeId, ShardId, Message)>,
+    /// The link to its only peer. If there is one, it gets all messages in place of the outbox, and pulses have beacons.
+    pub link: Option<LimitedLink>,
+    /// What came of its ticks.
+    pub notices: Vec<Notice>,
 }
 
 pub fn process(node: u64, incarnation: u64) -> ProcessId {
@@ -96,6 +128,8 @@ impl Process {
             pulses: 0,
             stream: 0,
             outbox: VecDeque::new(),
+            link: None,
+            notices: Vec::new(),
         }
     }
 
@@ -120,9 +154,11 @@ impl Process {
             now: self.now,
             wall_ms: 0,
             stored: &self.store,
-            lease: &Always,
+            lease: &Always {
+                sends_beacons: self.link.is_some(),
+            },
             clients: &self.clients,
-            pace: &Unbounded,
+            pace: &LinkPace(self.link.as_ref()),
             functions: &BuiltIn,
         };
         let mut out = StepOutput::default();
@@ -136,7 +172,10 @@ impl Process {
                     Message::Subscribe(subscribe) => self.stream = subscribe.stream,
                     _ => {}
                 }
-                self.outbox.push_back((to, shard, message));
+                match &mut self.link {
+                    Some(link) => link.send(shard, message),
+                    None => self.outbox.push_back((to, shard, message)),
+                }
             } else if let Effect::Persist(batch) = effect {
                 let number = batch.number;
                 self.batches += 1;
@@ -155,9 +194,23 @@ impl Process {
 
     pub fn pass_10_ms(&mut self) -> usize {
         self.now = self.now + Duration::from_millis(10);
+        self.tick()
+    }
+
+    /// Lets a shorter time pass. Ticks still come every 10 ms.
+    pub fn pass(&mut self, time: Duration) {
+        let next_tick = self.now.next_beat(Duration::from_millis(10));
+        self.now = self.now + time;
+        if self.now >= next_tick {
+            self.tick();
+        }
+    }
+
+    fn tick(&mut self) -> usize {
         let due = self.copies.take_due(self.now);
         for shard in &due {
-            self.step_of(*shard, Input::Tick);
+            let notices = self.step_of(*shard, Input::Tick);
+            self.notices.extend(notices);
         }
         due.len()
     }

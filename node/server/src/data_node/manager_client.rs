@@ -14,6 +14,7 @@ use tokio::time::timeout;
 use tonic::{Status, Streaming};
 use understudy_ports::channels::Channels;
 use understudy_ports::known_managers::KnownManagers;
+use understudy_ports::progress::Progress;
 use understudy_ports::wire::manager_calls::{
     FollowItem, FollowRequest, NodeRequest, NodeResponse, RegisterRequest, RegisterResponse,
     from_seen_tables, to_seen_tables,
@@ -61,7 +62,8 @@ pub struct TableStream {
     known: KnownManagers,
     cluster: Option<ClusterId>,
     address: String,
-    moved: bool,
+    progress: Progress,
+    seen_bytes: Option<u64>,
 }
 
 impl ManagerClient {
@@ -115,12 +117,13 @@ impl ManagerClient {
         }
     }
 
+    fn channel(&self, address: &str) -> Result<tonic::transport::Channel, Failure> {
+        let channel = self.channels.get(address);
+        channel.map_err(|why| Failure::field("managers", why))
+    }
+
     fn client(&self, address: &str) -> Result<Client, Failure> {
-        let channel = self
-            .channels
-            .get(address)
-            .map_err(|why| Failure::field("managers", why))?;
-        Ok(HeartbeatClient::new(channel)
+        Ok(HeartbeatClient::new(self.channel(address)?)
             .max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX))
     }
@@ -297,7 +300,9 @@ impl ManagerClient {
         after: Option<Revision>,
         limit: Duration,
     ) -> Result<TableStream, Failure> {
-        let mut client = self.client(address)?;
+        let progress = Progress::default();
+        let mut client = HeartbeatClient::new(progress.watch(self.channel(address)?))
+            .max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX);
         let request = self.request(message::encode(&FollowRequest { after }));
         let stream = timed(address, limit, client.follow(request))
             .await?
@@ -308,7 +313,8 @@ impl ManagerClient {
             known: self.known.clone(),
             cluster: *self.cluster.read(),
             address: address.to_string(),
-            moved: true,
+            progress,
+            seen_bytes: None,
         })
     }
 }
@@ -327,9 +333,10 @@ fn without_version(response: &RegisterResponse) -> ManagerList {
 }
 
 impl TableStream {
-    /// Whether anything came since this was asked last: large tables come in parts.
+    /// Whether any bytes have arrived since this was asked last. On a slow link a single message can take long.
     pub fn has_moved(&mut self) -> bool {
-        std::mem::take(&mut self.moved)
+        let bytes = self.progress.bytes();
+        self.seen_bytes.replace(bytes) != Some(bytes)
     }
 
     /// What comes next; `None`: the manager ended the stream. Nothing is lost when nobody waits for it any more.
@@ -343,7 +350,6 @@ impl TableStream {
             else {
                 return Ok(None);
             };
-            self.moved = true;
             if let Some(list) = response.managers.take() {
                 self.known.update(list, self.cluster);
             }

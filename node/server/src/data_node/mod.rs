@@ -86,6 +86,7 @@ use understudy_proto::v1::distribution_server::DistributionServer as Distributio
 use understudy_proto::v1::inventory_server::InventoryServer as InventoryService;
 use understudy_proto::v1::naming_server::NamingServer as NamingService;
 use understudy_proto::v1::objects_server::ObjectsServer as ObjectsService;
+use understudy_proto::v1::peer_server::PeerServer as PeerService;
 use understudy_proto::v1::replica_server::ReplicaServer as ReplicaService;
 use understudy_proto::v1::replication_server::ReplicationServer as ReplicationService;
 use understudy_proto::v1::request_log_server::RequestLogServer as RequestLogService;
@@ -134,7 +135,8 @@ async fn live(config: NodeConfig, process: Process) -> Result<(), RoleError> {
     process.admin.set_readiness(Readiness::NotReady(
         "registers with the managers".to_string(),
     ));
-    let channels = Channels::new(process.transport.connector()).in_runtime(Handle::current());
+    let connector = process.transport.connector().with_timeouts(&config.network);
+    let channels = Channels::new(connector).in_runtime(Handle::current());
     let known = KnownManagers::open(&config.managers, folder.path());
     let managers = Arc::new(ManagerClient::new(channels.clone(), known));
     let start_check::Ready {
@@ -267,7 +269,7 @@ fn start(
         me,
         registered.cluster,
         directory.clone(),
-        Channels::new(process.transport.connector()),
+        Channels::new(process.transport.connector().with_timeouts(&config.network)),
         data_threads.iter().map(DataThread::handle).collect(),
     ));
     let database = holder.database.clone();
@@ -290,7 +292,10 @@ fn start(
         urgent: urgent.clone(),
         peers: peers.clone(),
         counts: counts.clone(),
-        pace: Arc::new(NodePace::new(config.full_copy_bytes_per_second)),
+        pace: Arc::new(NodePace::new(
+            config.full_copy_bytes_per_second,
+            peers.clone(),
+        )),
         broken: Arc::new(|shard, error| tracing::error!(%shard, %error, "a copy cannot go on")),
         damaged: Arc::new(found.damaged.clone()),
     };
@@ -389,7 +394,7 @@ async fn serve(config: NodeConfig, process: Process, node: Arc<Node>) -> Result<
     let data_threads = node.host.runtimes();
     let internal = tokio::spawn(listening::serve_on(
         data_threads.clone(),
-        internal_server(),
+        internal_server(&config),
         ports.internal(internal_routes(&node)),
         internal,
         connections_max.internal,
@@ -427,7 +432,7 @@ async fn serve(config: NodeConfig, process: Process, node: Arc<Node>) -> Result<
     );
     let public = tokio::spawn(listening::serve_on(
         data_threads,
-        listening::server(),
+        listening::server_with(&config.network),
         routes,
         public.and_http1(),
         connections_max.public,
@@ -546,14 +551,17 @@ fn internal_routes(node: &Arc<Node>) -> Routes {
     let replica = ReplicaService::new(ReplicaServer::new(node.clone()))
         .max_decoding_message_size(limit)
         .max_encoding_message_size(limit);
+    let peer =
+        PeerService::new(ReplicationServer::new(node.clone())).max_decoding_message_size(limit);
     Routes::new(replication)
+        .add_service(peer)
         .add_service(replica)
         .add_service(InventoryService::new(inventory))
 }
 
 /// For other nodes, whose streams are always read.
-fn internal_server() -> Server {
-    listening::server()
+fn internal_server(config: &NodeConfig) -> Server {
+    listening::server_with(&config.network)
         .initial_stream_window_size(4 * 1024 * 1024)
         .initial_connection_window_size(16 * 1024 * 1024)
 }

@@ -29,6 +29,7 @@ use tonic::{Response, Status};
 use understudy_ports::access::Access;
 use understudy_ports::channels::{Apart, Channels};
 use understudy_ports::clock;
+use understudy_ports::connector::LARGE_REQUEST_BYTES;
 use understudy_ports::stop::Stop;
 use understudy_ports::traces::Tracer;
 use understudy_proto::failure::{Advice, Applied, Failure, Reason};
@@ -263,6 +264,22 @@ impl Node {
 
     pub(super) fn objects_client(&self, to: NodeId) -> Result<ObjectsClient<Channel>, Failure> {
         Ok(ObjectsClient::new(self.channel_to(to)?)
+            .max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX))
+    }
+
+    /// For a forwarded request of that size.
+    pub(super) fn objects_client_for(
+        &self,
+        to: NodeId,
+        request_bytes: usize,
+    ) -> Result<ObjectsClient<Channel>, Failure> {
+        if request_bytes < LARGE_REQUEST_BYTES {
+            return self.objects_client(to);
+        }
+        let channel = self.channels.for_transfers().get(&self.address_of(to)?);
+        let channel = channel.map_err(|why| Failure::no(Reason::PeerUnreachable, why))?;
+        Ok(ObjectsClient::new(channel)
             .max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX))
     }

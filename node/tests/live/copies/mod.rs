@@ -4,4 +4,5 @@ mod catch_up;
 mod drain;
 mod lost_store;
 mod near_writers;
+mod slow_link;
 mod verify;

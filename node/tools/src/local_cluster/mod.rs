@@ -11,6 +11,7 @@
 //! | `temporary.rs` | one in a folder that goes when it does |
 //! | `ready.rs`, `bulk_load.rs`, `read_back.rs` | what its clients do before a test and after it |
 //! | `faults.rs`, `load_monitor.rs` | faults under load, and how long clients felt them |
+//! | `throttle.rs` | a link with limited bandwidth |
 
 mod agent;
 pub mod bulk_load;
@@ -22,6 +23,7 @@ mod ports;
 pub mod read_back;
 pub mod ready;
 mod temporary;
+pub mod throttle;
 
 pub use agent::LocalAgent;
 pub use http::{http_get, http_get_over};
@@ -302,6 +304,13 @@ impl LocalCluster {
         self.members[index].signal(Signal::TERM);
         let unclean = self.wait_end(index, Instant::now() + STOP_LIMIT).await;
         Ok(unclean.is_none())
+    }
+
+    /// Gives one member a further flag, from its next start on.
+    pub fn add_flag(&mut self, name: &str, flag: String) -> Result<(), ClusterError> {
+        let index = self.index(name)?;
+        self.members[index].flags.push(flag);
+        Ok(())
     }
 
     /// Starts a process again that has ended, with the same folder and ports.

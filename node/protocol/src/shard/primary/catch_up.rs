@@ -58,7 +58,11 @@ impl Primary {
         self.register(local, &subscribe, Feed::Chunks);
         let Some(since) = since else {
             self.joining.begins_anew(local, copy, out);
-            self.streams.wait_for_chunk(copy, progress);
+            let sent = self.streams.sent_chunk(copy);
+            let tracker = &self.tracker;
+            if !sent.is_some_and(|it| it.is_in_flight(local, context, tracker, copy, &progress)) {
+                self.streams.wait_for_chunk(copy, progress);
+            }
             return Ok(self.send_chunks(local, context, out)?);
         };
         match self
@@ -71,8 +75,7 @@ impl Primary {
     }
 
     fn register(&mut self, local: &LocalCopy, subscribe: &Subscribe, feed: Feed) {
-        self.streams
-            .register(subscribe, feed, local.settings().steps);
+        self.streams.register(local, subscribe, feed);
         self.tracker.on_subscribe(subscribe, feed);
     }
 

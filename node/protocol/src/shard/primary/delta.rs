@@ -15,6 +15,7 @@
 
 use super::joining::too_far_behind;
 use super::log::Log;
+use super::sent_chunk::SentChunk;
 use super::tracker::Tracker;
 use crate::assignment::Assignment;
 use crate::dedup::DedupEntry;
@@ -70,6 +71,7 @@ struct DeltaScan {
     /// The newest subscription that was not answered yet, and when one last came.
     asked: Option<Subscribe>,
     heard: Instant,
+    sent: Option<SentChunk>,
     changes: ChangeSet,
     state: ScanState,
 }
@@ -221,6 +223,7 @@ impl Deltas {
             end: local.visible(),
             asked: Some(subscribe.clone()),
             heard: now,
+            sent: None,
             changes: ChangeSet {
                 upto: since,
                 checksum: 0,
@@ -273,7 +276,7 @@ impl Deltas {
             let joins = local.row().joining.contains(&copy);
             let waits = context.now.since(since) <= local.interval().scale(ASKED_INTERVALS, 1);
             if joins && scan.is_at_all_others(local, tracker, copy) {
-                scan.hand_out(local, context, log, copy, out)?;
+                scan.hand_out(local, context, log, tracker, copy, out)?;
             } else if !joins && waits && may_leave(local, context, tracker, copy) {
                 // What passed by a delta cannot be undone, so the copy must be no candidate: first it is marked as joining.
                 self.asked.insert(copy);
@@ -437,12 +440,13 @@ impl DeltaScan {
         slowest.is_none_or(|slowest| slowest >= self.changes.upto)
     }
 
-    /// Sends the chunk that was asked for.
+    /// Sends the chunk that was asked for, unless it is still in flight.
     fn hand_out(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
         log: &Log,
+        tracker: &Tracker,
         copy: CopyId,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
@@ -452,7 +456,15 @@ impl DeltaScan {
         let continues = subscribe
             .copying
             .unwrap_or(CopyProgress::Objects { after: None });
+        let sent = self.sent.as_ref();
+        if sent.is_some_and(|sent| sent.is_in_flight(local, context, tracker, copy, &continues)) {
+            return Ok(());
+        }
         let chunk = self.chunk(local, context, log.epoch(), subscribe.stream, continues)?;
+        self.sent = Some(SentChunk {
+            continues: chunk.continues.clone(),
+            at: context.now,
+        });
         out.push(Effect::Send {
             to: copy.node,
             message: Message::Delta(chunk),

@@ -19,7 +19,7 @@ use super::replication::Streams;
 use super::tracker::Tracker;
 use super::trim::kept_bytes;
 use crate::shard::branch;
-use crate::shard::effect::{Context, Effect};
+use crate::shard::effect::{Bulk, Context, Effect};
 use crate::shard::local::LocalCopy;
 use crate::shard::message::{CopyChunk, Message};
 use crate::store::{CopyProgress, StoreError};
@@ -29,7 +29,7 @@ use understudy_proto::LogPosition;
 /// given up.
 const LOG_TIMES_MAX: u64 = 2;
 
-/// Sends the chunks that copies wait for, as far as the node may send more of full copies now.
+/// Sends the chunks that copies wait for, as far as the node may send more of full copies now and their links have room.
 pub fn send_chunks(
     local: &LocalCopy,
     context: &Context<'_>,
@@ -39,7 +39,8 @@ pub fn send_chunks(
     out: &mut Vec<Effect>,
 ) -> Result<(), StoreError> {
     while streams.has_waiting() && context.pace.may_copy(context.now) {
-        let Some((copy, stream, after)) = streams.take_waiting() else {
+        let has_room = |node| context.pace.has_room(node, Bulk::Chunks);
+        let Some((copy, stream, after)) = streams.take_waiting(has_room) else {
             break;
         };
         let chunk = match next_chunk(local, context, log, tracker, stream, after) {
@@ -52,6 +53,7 @@ pub fn send_chunks(
             }
         };
         context.pace.copied(size_of(&chunk), context.now);
+        streams.on_chunk_sent(copy, chunk.continues.clone(), context.now);
         out.push(Effect::Send {
             to: copy.node,
             message: Message::CopyChunk(chunk),

@@ -9,7 +9,8 @@
 //! - `lease` knows whether the witnesses give a lease, `commit` how far an in_sync shard is committed, `pulses` when all copies hear
 //!   of that. `asking` has the copies that these two want to count on.
 //! - `replication` feeds the copies (`cached_record`: what is kept for them, `window`: how much may be under way). `catch_up`
-//!   answers who subscribes; `full_copy` and `delta` are for copies that are far behind; `joining` tells when one is complete.
+//!   answers who subscribes; `full_copy` and `delta` are for copies that are far behind (`sent_chunk`: whether a chunk is still in flight);
+//!   `joining` tells when one is complete.
 //! - `reconcile` decides on what failovers cut off (`deletions`: what the log deleted since, `given_back`: how far a copy's orphans
 //!   came), `scrub` compares the copies' objects, `hand_over` is a clean change of primary.
 //! - `distribution` asks subscribers for their consent to updates, and decides.
@@ -44,6 +45,7 @@ mod replication;
 mod requests;
 mod row;
 mod scrub;
+mod sent_chunk;
 mod tracker;
 mod trim;
 mod trim_points;
@@ -265,7 +267,7 @@ impl Primary {
         match ack.beacon {
             Some(answer) => {
                 self.witnesses.answered(ack.copy, answer);
-                self.tracker.on_beacon_answer(ack.copy, context.now);
+                self.tracker.on_beacon_answer(ack.copy, answer, context.now);
             }
             // It answers no pulse: the copy wants to know how old it is.
             None if self.pulses.are_rare() => self.pulses.hurry(context.now),

@@ -7,12 +7,13 @@
 use super::cached_record::{CachedRecord, SentForms};
 use super::given_back::GivenBack;
 use super::log::Log;
+use super::sent_chunk::SentChunk;
 use super::window::Window;
 use crate::assignment::Assignment;
 use crate::policy::ReplicationFormat;
 use crate::record::sent::SentRecord;
-use crate::shard::effect::{Context, Effect};
-use crate::shard::local::{LocalCopy, Steps};
+use crate::shard::effect::{Bulk, Context, Effect};
+use crate::shard::local::LocalCopy;
 use crate::shard::message::{Ack, Echo, Message, NO_STREAM, Records, Subscribe};
 use crate::store::{CopyProgress, StoreError};
 use crate::time::Instant;
@@ -34,12 +35,16 @@ struct Subscriber {
     /// The last record that was sent.
     sent: LogPosition,
     window: Window,
+    /// The copy catches up until it acknowledges this: the end of the log when it subscribed, or the last record read from the store.
+    catch_up_end: Option<LogPosition>,
     /// There is more for it, and only the window keeps that back.
     held_back: bool,
     /// It gets chunks of a full copy, no records.
     copying: bool,
     /// It asked for the chunk after this, which waits for the node's pace.
     waits: Option<CopyProgress>,
+    /// The last chunk of its full copy, which may have been sent on an earlier stream.
+    sent_chunk: Option<SentChunk>,
     /// When it sent its newest acknowledgement, by its own clock.
     heard: Option<Instant>,
     /// It gets records, and may get a delta once no cut is open any more.
@@ -68,9 +73,11 @@ impl Subscriber {
             stream: subscribe.stream,
             sent: subscribe.position,
             window,
+            catch_up_end: None,
             held_back: false,
             copying,
             waits: None,
+            sent_chunk: None,
             heard: None,
             put_off: feed == Feed::RecordsForNow,
             whole: subscribe.whole,
@@ -91,6 +98,13 @@ impl Subscriber {
         self.staging = false;
         self.heard = self.heard.max(Some(ack.sent));
         self.window.acknowledges(ack.position);
+        self.catch_up_end.take_if(|end| *end <= ack.position);
+    }
+
+    /// Whether its records give way to those of other shards. Writers wait for an in-sync copy, however much it lacks.
+    fn catches_up(&self, local: &LocalCopy, copy: CopyId) -> bool {
+        let set = local.in_sync_set();
+        self.catch_up_end.is_some() && !set.is_some_and(|set| set.members.contains(&copy))
     }
 }
 
@@ -102,14 +116,20 @@ impl Streams {
     }
 
     /// Feeds the copy on the stream of that subscription, from where it is.
-    pub fn register(&mut self, subscribe: &Subscribe, feed: Feed, steps: Steps) {
-        let before = self.subscribers.get(&subscribe.copy).map(|s| &s.window);
+    pub fn register(&mut self, local: &LocalCopy, subscribe: &Subscribe, feed: Feed) {
+        let before = self.subscribers.get(&subscribe.copy);
+        let sent_chunk = before.and_then(|s| s.sent_chunk.clone());
+        let (before, steps) = (before.map(|s| &s.window), local.settings().steps);
         let acknowledges = feed != Feed::Chunks && subscribe.copying.is_none();
         let window = match acknowledges && subscribe.waits_for_held_back {
             true => Window::probing(subscribe.credit, steps, before),
             false => Window::new(subscribe.credit),
         };
-        let subscriber = Subscriber::new(subscribe, feed, window);
+        let subscriber = Subscriber {
+            catch_up_end: Some(local.position()).filter(|end| subscribe.position < *end),
+            sent_chunk: sent_chunk.filter(|_| feed == Feed::Chunks),
+            ..Subscriber::new(subscribe, feed, window)
+        };
         self.subscribers.insert(subscribe.copy, subscriber);
     }
 
@@ -182,9 +202,23 @@ impl Streams {
         }
     }
 
-    /// Who waits for a chunk of a full copy, on which stream, and after what: each in its turn.
-    pub fn take_waiting(&mut self) -> Option<(CopyId, u64, CopyProgress)> {
+    pub fn sent_chunk(&self, copy: CopyId) -> Option<&SentChunk> {
+        self.subscribers.get(&copy)?.sent_chunk.as_ref()
+    }
+
+    pub fn on_chunk_sent(&mut self, copy: CopyId, continues: CopyProgress, at: Instant) {
+        if let Some(subscriber) = self.subscribers.get_mut(&copy) {
+            subscriber.sent_chunk = Some(SentChunk { continues, at });
+        }
+    }
+
+    /// Who waits for a chunk of a full copy, on which stream, and after what: each in its turn, of those whose links have room.
+    pub fn take_waiting(
+        &mut self,
+        has_room: impl Fn(NodeId) -> bool,
+    ) -> Option<(CopyId, u64, CopyProgress)> {
         let waiting = self.subscribers.iter().filter(|(_, s)| s.waits.is_some());
+        let waiting = waiting.filter(|(copy, _)| has_room(copy.node));
         let next = waiting.min_by_key(|(copy, _)| (Some(**copy) <= self.served, **copy));
         let copy = *next?.0;
         let subscriber = self.subscribers.get_mut(&copy)?;
@@ -221,6 +255,7 @@ impl Streams {
                 records: Vec::new(),
                 commit: LogPosition::ZERO,
                 may_wait: false,
+                catches_up: subscriber.catch_up_end.is_some(),
             };
             out.push(Effect::Send {
                 to: copy.node,
@@ -242,6 +277,7 @@ impl Streams {
                 records: Vec::new(),
                 commit,
                 may_wait: false,
+                catches_up: subscriber.catches_up(local, *copy),
             };
             out.push(Effect::Send {
                 to: copy.node,
@@ -275,6 +311,17 @@ impl Streams {
                     subscriber.held_back = true;
                     break;
                 };
+                // While the link has a backlog, a copy that catches up gets one step for each acknowledgement.
+                let is_backlogged = subscriber.catches_up(local, *copy)
+                    && !context.pace.has_room(copy.node, Bulk::Records);
+                if is_backlogged && !subscriber.window.is_empty() {
+                    subscriber.held_back = true;
+                    break;
+                }
+                let bytes_max = match is_backlogged {
+                    true => bytes_max.min(steps.records_bytes),
+                    false => bytes_max,
+                };
                 let records = match log.tail_after(subscriber.sent, upto, bytes_max) {
                     Some(records) => records,
                     None if !subscriber.window.is_below_share(steps, streams) => {
@@ -284,6 +331,8 @@ impl Streams {
                     None => match read_after(local, context, subscriber.sent) {
                         Ok(records) => {
                             subscriber.window.were_read(&records);
+                            let last = records.last().map(|cached| cached.record.pair);
+                            subscriber.catch_up_end = subscriber.catch_up_end.max(last);
                             records
                         }
                         Err(error) => {
@@ -307,6 +356,7 @@ impl Streams {
                     records,
                     commit,
                     may_wait,
+                    catches_up: subscriber.catches_up(local, *copy),
                 });
                 out.push(Effect::Send {
                     to: copy.node,

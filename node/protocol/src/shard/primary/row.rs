@@ -62,6 +62,7 @@ impl Primary {
         }
         self.pulses.on_pulse(local, context, &self.tracker);
         self.tracker.on_pulse(local, context.now);
+        self.tracker.count_transfers(local, context.pace);
         self.log
             .set_format(context.clients.replication_format(local.shard()));
         self.joining.on_pulse(local.durable());

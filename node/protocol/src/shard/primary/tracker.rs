@@ -10,8 +10,9 @@
 
 use super::replication::Feed;
 use crate::assignment::Assignment;
+use crate::shard::effect::Pace;
 use crate::shard::local::LocalCopy;
-use crate::shard::message::{Ack, Subscribe};
+use crate::shard::message::{Ack, BeaconAnswer, Subscribe};
 use crate::time::{Duration, Instant};
 use std::collections::BTreeMap;
 use understudy_proto::{CopyId, LogPosition, Revision};
@@ -55,6 +56,8 @@ struct Progress {
     went_on: Option<Instant>,
     /// When it last answered a beacon, whatever it has.
     answered: Option<Instant>,
+    /// When the newest beacon that it answered was sent.
+    beacon_sent: Option<Instant>,
     /// Since when it does not, as far as pulses showed it.
     stands_since: Option<Instant>,
 }
@@ -148,8 +151,10 @@ impl Tracker {
     }
 
     /// It answered a beacon. That alone is no progress.
-    pub fn on_beacon_answer(&mut self, copy: CopyId, now: Instant) {
-        self.copies.entry(copy).or_default().answered = Some(now);
+    pub fn on_beacon_answer(&mut self, copy: CopyId, answer: BeaconAnswer, now: Instant) {
+        let progress = self.copies.entry(copy).or_default();
+        progress.answered = Some(now);
+        progress.beacon_sent = progress.beacon_sent.max(Some(answer.sent));
     }
 
     /// A pulse goes to all copies of the row. Who did not go on since the last one begins to stand still now: neither a pause of
@@ -163,6 +168,20 @@ impl Tracker {
             }
         }
         self.pulsed = end(local);
+    }
+
+    /// A copy that has acknowledged all that reached it, and whose next record is arriving piece by piece, does not stand still. A copy
+    /// whose disk hangs, or whose link carries nothing, still does. This only delays the request to drop a copy, so nothing is committed
+    /// that would not be otherwise.
+    pub fn count_transfers(&mut self, local: &LocalCopy, pace: &dyn Pace) {
+        for (copy, progress) in &mut self.copies {
+            if let Some(since) = &mut progress.stands_since
+                && let Some(transit) = pace.in_transit(copy.node, local.shard())
+                && transit.first.version <= progress.durable.version.next()
+            {
+                *since = transit.progress_at.max(*since);
+            }
+        }
     }
 
     /// From now on the joining copy counts like a secondary: it is nearly one.
@@ -308,6 +327,12 @@ impl Tracker {
     pub fn answers(&self, local: &LocalCopy, copy: CopyId, now: Instant) -> bool {
         let answered = self.copies.get(&copy).and_then(|it| it.answered);
         answered.is_some_and(|at| now.since(at) <= intervals(local, RECENT_INTERVALS))
+    }
+
+    /// Whether it has answered a beacon that was sent after that time.
+    pub fn answered_beacon_after(&self, copy: CopyId, time: Instant) -> bool {
+        let sent = self.copies.get(&copy).and_then(|it| it.beacon_sent);
+        sent.is_some_and(|sent| sent > time)
     }
 
     /// Whether a candidate lacks something that is logged here, and may still get it. One that has not subscribed yet, or begins anew,

@@ -7,8 +7,8 @@
 //! | of records that are read from the store | its share of what all such streams from the driver to that node may have |
 //! | of the newest records | the copy's credit |
 //!
-//! The last message may pass the bound. All shards share one ordered connection to a node. Without the share, copies that catch up would fill
-//! it for seconds, and pulses and new records would wait behind them.
+//! The last message may pass the bound. These bounds limit what the primary reads ahead and what the copy has to hold. How much of it is
+//! in the network at a time, and in which order, is decided for all shards together in [`crate::flow`].
 //!
 //! Two kinds of copies subscribe again for more, and so get no smaller first step: one that is staging, for it acknowledges nothing, and one
 //! of a version that takes what is held back for lost.

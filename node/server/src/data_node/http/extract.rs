@@ -11,10 +11,13 @@ use axum::http::request::Parts;
 use serde::de::DeserializeOwned;
 use std::error::Error;
 use std::time::Duration;
-use tokio::time::timeout;
 use tonic::Status;
+use understudy_ports::progress::Progress;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::{HTTP_WAIT_MS_MAX, PUBLIC_MESSAGE_BYTES_MAX};
+
+/// A body has to bring this much in every [`HTTP_WAIT_MS_MAX`]. A slow link does, and a client that only holds a request open does not.
+const BODY_PROGRESS_BYTES_MIN: u64 = 64 * 1024;
 
 /// The values in the path.
 #[derive(Debug)]
@@ -66,8 +69,11 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequest<S> for Body<T> {
         }
         let limit = Duration::from_millis(HTTP_WAIT_MS_MAX);
         let (parts, body) = request.into_parts();
-        let request = Request::from_parts(parts.clone(), body);
-        let Ok(text) = timeout(limit, Bytes::from_request(request, state)).await else {
+        let progress = Progress::default();
+        let body = axum::body::Body::new(progress.watch(body));
+        let reading = Bytes::from_request(Request::from_parts(parts.clone(), body), state);
+        let reading = progress.unless_stalled(limit, BODY_PROGRESS_BYTES_MIN, reading);
+        let Ok(text) = reading.await else {
             return Err(Refused::with_status(
                 StatusCode::REQUEST_TIMEOUT,
                 Failure::field("body", "the body did not come in time"),

@@ -4,15 +4,18 @@
 //! sender begins a new one.
 
 use crate::data_node::node::{Node, store_failure};
+use crate::peers::Joiner;
+use futures::stream::{BoxStream, try_unfold};
 use std::sync::Arc;
 use tonic::{Request, Response, Status, Streaming};
 use understudy_ports::clock;
 use understudy_ports::wire::manager_calls::{from_seen_tables, to_seen_tables, with_seen_tables};
 use understudy_ports::wire::peer;
 use understudy_proto::failure::{Failure, Reason};
+use understudy_proto::v1::peer_server::Peer;
 use understudy_proto::v1::replica_server::Replica;
 use understudy_proto::v1::replication_server::Replication;
-use understudy_proto::v1::{ControlRequest, ControlResponse, DeliverEnd, PeerBatch};
+use understudy_proto::v1::{ControlRequest, ControlResponse, DeliverEnd, PeerBatch, PeerReceipt};
 use understudy_proto::{ClusterId, CopyId, NodeId, StoreId};
 use understudy_protocol::control::describe::{
     DescribeAnswer, DescribeRequest, DescribedCopy, LogEnd, beyond,
@@ -30,6 +33,14 @@ pub struct ReplicationServer {
     node: Arc<Node>,
 }
 
+/// One stream from another node.
+struct Incoming {
+    node: Arc<Node>,
+    batches: Streaming<PeerBatch>,
+    joiner: Joiner,
+    from: Option<NodeId>,
+}
+
 /// The service that the managers' leader calls.
 #[derive(Debug)]
 pub struct ReplicaServer {
@@ -40,8 +51,32 @@ impl ReplicationServer {
     pub fn new(node: Arc<Node>) -> ReplicationServer {
         ReplicationServer { node }
     }
+}
 
-    fn take(&self, batch: PeerBatch) -> Result<(), Status> {
+impl Incoming {
+    fn new(node: Arc<Node>, batches: Streaming<PeerBatch>) -> Incoming {
+        Incoming {
+            node,
+            batches,
+            joiner: Joiner::default(),
+            from: None,
+        }
+    }
+
+    /// Takes batches until one asks for a receipt. `None`: the stream has ended.
+    async fn next_receipt(&mut self) -> Result<Option<PeerReceipt>, Status> {
+        while let Some(batch) = self.batches.message().await? {
+            self.from = Some(NodeId(batch.from_node));
+            let number = batch.receipt;
+            self.take(batch)?;
+            if number != 0 {
+                return Ok(Some(PeerReceipt { number }));
+            }
+        }
+        Ok(None)
+    }
+
+    fn take(&mut self, batch: PeerBatch) -> Result<(), Status> {
         let malformed = |why: &str| Status::from(Failure::field("messages", why));
         check_cluster(&self.node, &batch.cluster_id)?;
         if batch.to_node != self.node.me.node.0 {
@@ -63,8 +98,9 @@ impl ReplicationServer {
         let mut messages = Vec::with_capacity(batch.messages.len());
         let mut taken = Ok(());
         for sent in batch.messages {
-            match peer::decode(from, sent) {
-                Ok(message) => messages.push(message),
+            let whole = self.joiner.join(sent);
+            match whole.and_then(|whole| whole.map(|it| peer::decode(from, it)).transpose()) {
+                Ok(message) => messages.extend(message),
                 Err(why) => {
                     taken = Err(malformed(why.0));
                     break;
@@ -83,24 +119,34 @@ impl Replication for ReplicationServer {
         &self,
         request: Request<Streaming<PeerBatch>>,
     ) -> Result<Response<DeliverEnd>, Status> {
-        let mut stream = request.into_inner();
-        let mut from = None;
-        let ended = loop {
-            match stream.message().await {
-                Ok(Some(batch)) => {
-                    from = Some(NodeId(batch.from_node));
-                    if let Err(refused) = self.take(batch) {
-                        break Err(refused);
-                    }
-                }
-                Ok(None) => break Ok(Response::new(DeliverEnd {})),
-                Err(broken) => break Err(broken),
-            }
-        };
-        if let Some(from) = from {
+        let mut incoming = Incoming::new(self.node.clone(), request.into_inner());
+        while incoming.next_receipt().await?.is_some() {}
+        Ok(Response::new(DeliverEnd {}))
+    }
+}
+
+#[tonic::async_trait]
+impl Peer for ReplicationServer {
+    type SendStream = BoxStream<'static, Result<PeerReceipt, Status>>;
+
+    async fn send(
+        &self,
+        request: Request<Streaming<PeerBatch>>,
+    ) -> Result<Response<Self::SendStream>, Status> {
+        let incoming = Incoming::new(self.node.clone(), request.into_inner());
+        let receipts = try_unfold(incoming, |mut incoming| async move {
+            let receipt = incoming.next_receipt().await?;
+            Ok(receipt.map(|receipt| (receipt, incoming)))
+        });
+        Ok(Response::new(Box::pin(receipts)))
+    }
+}
+
+impl Drop for Incoming {
+    fn drop(&mut self) {
+        if let Some(from) = self.from {
             self.node.others_that_stop.fell_silent(from);
         }
-        ended
     }
 }
 

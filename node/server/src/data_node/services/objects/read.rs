@@ -115,7 +115,7 @@ pub(super) async fn run(
     match node.elsewhere(shard, &refused).filter(|_| passes_on) {
         Some(primary) => {
             let limit = Duration::from_millis(deadline_ms(asked.deadline_ms));
-            let client = node.objects_client(primary)?;
+            let client = node.objects_client_for(primary, prost::Message::encoded_len(&asked))?;
             let asked = v1::ReadRequest {
                 refuse_forwarding: true,
                 ..asked

@@ -259,7 +259,7 @@ async fn forward(
     let limit = left(deadline)?;
     // A little less, so that the primary's own word arrives in time.
     let theirs = limit - (limit / 20).min(ANSWER_MARGIN);
-    let client = node.objects_client(to)?;
+    let client = node.objects_client_for(to, prost::Message::encoded_len(&asked))?;
     let asked = v1::ExecuteRequest {
         refuse_forwarding: true,
         // 0 would stand for the default.

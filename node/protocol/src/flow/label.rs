@@ -1,0 +1,71 @@
+//! What a send queue has to know about a message. The queue itself holds the message in whatever form its driver sends.
+
+use crate::shard::message::Message;
+use understudy_proto::LogPosition;
+
+/// The kind and priority of a message.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Label {
+    pub(super) priority: Priority,
+    pub(super) kind: Kind,
+}
+
+/// The most urgent first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Priority {
+    /// Records that a writer waits for, and the small messages of the protocol.
+    Awaited,
+    /// New records of a lazy shard, and the answers of a scrub.
+    Live,
+    /// Whatever brings a copy up to date.
+    CatchUp,
+}
+
+pub(super) const PRIORITIES: [Priority; 3] = [Priority::Awaited, Priority::Live, Priority::CatchUp];
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Kind {
+    Records {
+        stream: u64,
+        first: Option<LogPosition>,
+    },
+    Branch {
+        stream: u64,
+    },
+    /// Of a full copy or a delta.
+    Chunk,
+    /// A page of orphans.
+    Orphans,
+    Other,
+}
+
+impl Label {
+    pub fn of(message: &Message) -> Label {
+        let (priority, kind) = match message {
+            Message::Records(sent) => {
+                let priority = match (sent.catches_up, sent.may_wait) {
+                    (true, _) => Priority::CatchUp,
+                    (false, true) => Priority::Live,
+                    (false, false) => Priority::Awaited,
+                };
+                let (stream, first) = (sent.stream, sent.records.first().map(|r| r.pair()));
+                (priority, Kind::Records { stream, first })
+            }
+            Message::Branch(branch) => {
+                let stream = branch.stream;
+                (Priority::Awaited, Kind::Branch { stream })
+            }
+            Message::CopyChunk(_) | Message::Delta(_) => (Priority::CatchUp, Kind::Chunk),
+            Message::Submit(submit) if !submit.orphans.is_empty() => {
+                (Priority::CatchUp, Kind::Orphans)
+            }
+            Message::Scrubbed(_) => (Priority::Live, Kind::Other),
+            _ => (Priority::Awaited, Kind::Other),
+        };
+        Label { priority, kind }
+    }
+
+    pub(super) fn is_records_of(self, priority: Priority) -> bool {
+        self.priority == priority && matches!(self.kind, Kind::Records { .. })
+    }
+}

@@ -1,0 +1,434 @@
+//! The messages that wait for one connection to a peer, and the order in which they are sent.
+//!
+//! Each shard has a queue that keeps its order. A queue has the priority of its first message, or the highest one while a writer waits
+//! for any of its records. Queues of one priority share the link evenly, piece by piece. So a message waits for one piece of another
+//! shard's large record or chunk, not for all of it.
+
+use super::label::{Kind, Label, PRIORITIES, Priority};
+use super::window::{self, SendWindow};
+use crate::shard::effect::{Bulk, InTransit};
+use crate::time::Instant;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
+use understudy_proto::ShardId;
+use understudy_proto::limits::{CATCH_UP_BYTES, PEER_QUEUE_BYTES_MAX};
+
+/// Bytes of a batch to a peer that sends no receipts, unless a single message is larger.
+const BATCH_BYTES: usize = 1024 * 1024;
+/// A priority that waits gets one piece after higher ones have sent this many times its size.
+const OVERTAKEN_MAX: usize = 32;
+
+/// The send queue of one connection. `M` is a message in the form that the driver sends.
+#[derive(Debug)]
+pub struct SendQueue<M> {
+    /// No queue is empty, and each has exactly one entry in `turns`.
+    shards: BTreeMap<ShardId, ShardQueue<M>>,
+    turns: [Turns; PRIORITIES.len()],
+    unsent: Unsent,
+    /// `None`: the peer is of a release that sends no receipts and takes only whole messages.
+    window: Option<SendWindow>,
+}
+
+/// What is sent together.
+#[derive(Debug)]
+pub struct Batch<M> {
+    pub pieces: Vec<Piece<M>>,
+    /// The number that the peer has to send back when the batch arrives.
+    pub receipt: Option<u64>,
+}
+
+/// A message or a part of one. If a shard's next message begins before its last one is complete, the last one was withdrawn.
+#[derive(Debug)]
+pub struct Piece<M> {
+    pub shard: ShardId,
+    /// The message, in its first piece.
+    pub message: Option<M>,
+    /// Which of its bytes this piece has.
+    pub range: Range<usize>,
+    pub message_bytes: usize,
+}
+
+#[derive(Debug)]
+struct ShardQueue<M> {
+    messages: VecDeque<Queued<M>>,
+    /// How many of the messages are records that a writer waits for.
+    awaited: usize,
+    turn: Option<(Priority, u64)>,
+}
+
+#[derive(Debug)]
+struct Queued<M> {
+    label: Label,
+    /// Until its first piece is sent.
+    message: Option<M>,
+    unsent: Range<usize>,
+}
+
+/// The queues of one priority, in fair-queueing order: by the byte count at which each would have finished its next piece.
+#[derive(Debug, Default)]
+struct Turns {
+    waiting: BTreeSet<(u64, ShardId)>,
+    served: u64,
+    /// Bytes that higher priorities have sent while this one waited.
+    overtaken: usize,
+}
+
+#[derive(Debug, Default)]
+struct Unsent {
+    all: usize,
+    chunks: usize,
+    catch_up_records: usize,
+}
+
+impl<M> Default for SendQueue<M> {
+    fn default() -> SendQueue<M> {
+        SendQueue {
+            shards: BTreeMap::new(),
+            turns: Default::default(),
+            unsent: Unsent::default(),
+            window: Some(SendWindow::new()),
+        }
+    }
+}
+
+impl<M> SendQueue<M> {
+    /// The peer sends no receipts and takes only whole messages. To be called before the first batch is taken.
+    pub fn disable_window(&mut self) {
+        self.window = None;
+    }
+
+    /// Queues a message of that many bytes, or drops it if the queue is full.
+    pub fn push(&mut self, shard: ShardId, label: Label, bytes: usize, message: M) {
+        let limit = match label.priority {
+            Priority::Awaited => PEER_QUEUE_BYTES_MAX,
+            Priority::Live | Priority::CatchUp => PEER_QUEUE_BYTES_MAX / 4 * 3,
+        };
+        let is_full = self.unsent.all + bytes > limit && !self.is_empty();
+        if is_full || self.repeats_orphans(shard, label) {
+            return;
+        }
+        let queue = self.shards.entry(shard).or_insert_with(|| ShardQueue {
+            messages: VecDeque::new(),
+            awaited: 0,
+            turn: None,
+        });
+        if let Kind::Branch { stream } = label.kind {
+            queue.withdraw_records_before(stream, &mut self.unsent);
+        }
+        queue.awaited += usize::from(label.is_records_of(Priority::Awaited));
+        queue.messages.push_back(Queued {
+            label,
+            message: Some(message),
+            unsent: 0..bytes,
+        });
+        self.unsent.add(label, bytes);
+        self.schedule(shard);
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.shards.is_empty()
+    }
+
+    /// Whether [`SendQueue::take`] has something to send.
+    pub fn can_send(&self) -> bool {
+        let Some(highest) = self.waiting_priorities().next() else {
+            return false;
+        };
+        let window = self.window.as_ref();
+        window.is_none_or(|window| window.has_room(highest == Priority::Awaited))
+    }
+
+    /// The next batch, which the driver sends at once. It is empty if nothing can be sent.
+    pub fn take(&mut self, now: Instant) -> Batch<M> {
+        if let Some(window) = &mut self.window {
+            window.restart_if_unused(now);
+        }
+        let window = self.window.as_ref();
+        let batch_bytes = window.map_or(BATCH_BYTES, SendWindow::piece_bytes);
+        let (mut pieces, mut bytes) = (Vec::new(), 0);
+        while self.can_send() {
+            let (priority, shard) = self.next_turn();
+            let length = self.next_piece_bytes(shard);
+            if !pieces.is_empty() && bytes + length > batch_bytes {
+                break;
+            }
+            bytes += length;
+            pieces.push(self.take_piece(priority, shard, length));
+        }
+        let window = self.window.as_mut().filter(|_| bytes > 0);
+        let receipt = window.and_then(|window| window.on_sent(bytes, now));
+        Batch { pieces, receipt }
+    }
+
+    pub fn on_receipt(&mut self, number: u64, now: Instant) {
+        if let Some(window) = &mut self.window {
+            window.on_receipt(number, now);
+        }
+    }
+
+    /// See [`Pace::has_room`](crate::shard::effect::Pace::has_room).
+    pub fn has_room(&self, bulk: Bulk) -> bool {
+        let window = self.window.as_ref();
+        match bulk {
+            // A shard's pulses wait behind its chunk. So a chunk is read only when the link is about to need it.
+            Bulk::Chunks => self.unsent.chunks < window.map_or(window::BYTES_MAX, SendWindow::size),
+            Bulk::Records => (self.unsent.catch_up_records as u64) < CATCH_UP_BYTES,
+        }
+    }
+
+    /// See [`Pace::in_transit`](crate::shard::effect::Pace::in_transit).
+    pub fn in_transit(&self, shard: ShardId) -> Option<InTransit> {
+        let mut messages = self.shards.get(&shard)?.messages.iter();
+        let first = messages.find_map(|queued| match queued.label.kind {
+            Kind::Records { first, .. } => first,
+            _ => None,
+        })?;
+        let progress_at = self.window.as_ref()?.last_receipt()?;
+        Some(InTransit { first, progress_at })
+    }
+
+    /// A copy sends its orphans again after a timeout, even if the first page has not left this node yet.
+    fn repeats_orphans(&self, shard: ShardId, label: Label) -> bool {
+        let has_some = |queue: &ShardQueue<M>| queue.messages.iter().any(|it| it.label == label);
+        label.kind == Kind::Orphans && self.shards.get(&shard).is_some_and(has_some)
+    }
+
+    fn waiting_priorities(&self) -> impl Iterator<Item = Priority> {
+        let waits = |priority: &Priority| !self.turns[*priority as usize].waiting.is_empty();
+        PRIORITIES.into_iter().filter(waits)
+    }
+
+    fn next_turn(&self) -> (Priority, ShardId) {
+        let turns = |priority: Priority| &self.turns[priority as usize];
+        let first = |priority: Priority| {
+            let (_, shard) = turns(priority).waiting.first().expect("a queue waits");
+            (priority, *shard)
+        };
+        let is_starved = |(priority, shard): &(Priority, ShardId)| {
+            let overtaken = turns(*priority).overtaken;
+            overtaken > 0 && overtaken >= OVERTAKEN_MAX * self.next_piece_bytes(*shard)
+        };
+        let starved = self.waiting_priorities().map(first).find(is_starved);
+        let next = starved.or_else(|| self.waiting_priorities().map(first).next());
+        next.expect("the queue is not empty")
+    }
+
+    fn next_piece_bytes(&self, shard: ShardId) -> usize {
+        let unsent = self.shards[&shard].messages[0].unsent.len();
+        let window = self.window.as_ref();
+        window.map_or(unsent, |window| unsent.min(window.piece_bytes()))
+    }
+
+    fn take_piece(&mut self, priority: Priority, shard: ShardId, length: usize) -> Piece<M> {
+        let queue = self.shards.get_mut(&shard).expect("it has a turn");
+        queue.turn = None;
+        let (label, piece) = queue.take_piece(shard, length);
+        self.unsent.remove(label, length);
+        let turns = &mut self.turns[priority as usize];
+        let (turn, _) = turns.waiting.pop_first().expect("it is the shard's turn");
+        (turns.served, turns.overtaken) = (turn, 0);
+        for lower in &mut self.turns[priority as usize + 1..] {
+            lower.overtaken = match lower.waiting.is_empty() {
+                true => 0,
+                false => lower.overtaken + length,
+            };
+        }
+        match queue.messages.is_empty() {
+            true => drop(self.shards.remove(&shard)),
+            false => self.schedule(shard),
+        }
+        piece
+    }
+
+    /// Gives the shard's queue a turn at its present priority, unless it has one.
+    fn schedule(&mut self, shard: ShardId) {
+        let length = self.next_piece_bytes(shard);
+        let queue = self.shards.get_mut(&shard).expect("it has messages");
+        let priority = queue.priority();
+        match queue.turn {
+            Some((scheduled, _)) if scheduled == priority => return,
+            Some((scheduled, turn)) => {
+                self.turns[scheduled as usize]
+                    .waiting
+                    .remove(&(turn, shard));
+            }
+            None => {}
+        }
+        let turns = &mut self.turns[priority as usize];
+        let turn = turns.served + length as u64;
+        turns.waiting.insert((turn, shard));
+        queue.turn = Some((priority, turn));
+    }
+}
+
+impl<M> ShardQueue<M> {
+    fn priority(&self) -> Priority {
+        match self.awaited {
+            0 => self.messages[0].label.priority,
+            _ => Priority::Awaited,
+        }
+    }
+
+    fn take_piece(&mut self, shard: ShardId, length: usize) -> (Label, Piece<M>) {
+        let first = &mut self.messages[0];
+        let (label, start) = (first.label, first.unsent.start);
+        first.unsent.start += length;
+        let piece = Piece {
+            shard,
+            message: first.message.take(),
+            range: start..start + length,
+            message_bytes: first.unsent.end,
+        };
+        if first.unsent.is_empty() {
+            self.messages.pop_front();
+            self.awaited -= usize::from(label.is_records_of(Priority::Awaited));
+        }
+        (label, piece)
+    }
+
+    /// The copy has subscribed again, and would discard the records of its earlier streams.
+    fn withdraw_records_before(&mut self, newest: u64, unsent: &mut Unsent) {
+        self.messages.retain(|queued| {
+            let label = queued.label;
+            let is_stale = matches!(label.kind, Kind::Records { stream, .. } if stream < newest);
+            if is_stale {
+                unsent.remove(label, queued.unsent.len());
+                self.awaited -= usize::from(label.is_records_of(Priority::Awaited));
+            }
+            !is_stale
+        });
+    }
+}
+
+impl Unsent {
+    fn add(&mut self, label: Label, bytes: usize) {
+        self.all += bytes;
+        if let Some(count) = self.count_of(label) {
+            *count += bytes;
+        }
+    }
+
+    fn remove(&mut self, label: Label, bytes: usize) {
+        self.all -= bytes;
+        if let Some(count) = self.count_of(label) {
+            *count -= bytes;
+        }
+    }
+
+    fn count_of(&mut self, label: Label) -> Option<&mut usize> {
+        match label.kind {
+            Kind::Chunk => Some(&mut self.chunks),
+            _ if label.is_records_of(Priority::CatchUp) => Some(&mut self.catch_up_records),
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1024 * 1024;
+
+    fn label(priority: Priority, kind: Kind) -> Label {
+        Label { priority, kind }
+    }
+
+    fn records(priority: Priority, stream: u64) -> Label {
+        let first = None;
+        label(priority, Kind::Records { stream, first })
+    }
+
+    /// Sends everything over a link of 1 MB/s, and returns the messages in the order in which they are complete.
+    fn drain(queue: &mut SendQueue<&'static str>) -> Vec<&'static str> {
+        let (mut begun, mut complete, mut now) = (BTreeMap::new(), Vec::new(), Instant::ZERO);
+        while !queue.is_empty() {
+            assert!(queue.can_send());
+            let batch = queue.take(now);
+            for piece in batch.pieces {
+                now.0 += piece.range.len() as u64;
+                begun.extend(piece.message.map(|message| (piece.shard, message)));
+                if piece.range.end == piece.message_bytes {
+                    complete.push(begun[&piece.shard]);
+                }
+            }
+            if let Some(number) = batch.receipt {
+                queue.on_receipt(number, now);
+            }
+        }
+        assert_eq!(queue.unsent.all, 0);
+        complete
+    }
+
+    #[test]
+    fn awaited_records_overtake_other_shards_but_not_their_own() {
+        let mut queue = SendQueue::default();
+        let chunk = label(Priority::CatchUp, Kind::Chunk);
+        queue.push(ShardId(1), chunk, MIB, "chunk");
+        queue.push(
+            ShardId(1),
+            label(Priority::Awaited, Kind::Other),
+            50,
+            "pulse",
+        );
+        queue.push(ShardId(2), records(Priority::Live, 1), MIB, "lazy");
+        queue.push(ShardId(3), records(Priority::Live, 1), MIB, "earlier");
+        queue.push(ShardId(3), records(Priority::Awaited, 1), 50, "awaited");
+        let order = ["earlier", "awaited", "lazy", "chunk", "pulse"];
+        assert_eq!(drain(&mut queue), order);
+    }
+
+    #[test]
+    fn live_records_that_fill_the_link_do_not_stop_a_catch_up() {
+        let mut queue = SendQueue::default();
+        queue.push(ShardId(1), records(Priority::Awaited, 1), 8 * MIB, "live");
+        queue.push(ShardId(2), records(Priority::CatchUp, 1), MIB / 8, "old");
+        assert_eq!(drain(&mut queue), ["old", "live"]);
+    }
+
+    #[test]
+    fn a_new_subscription_withdraws_the_records_of_earlier_ones() {
+        let mut queue = SendQueue::default();
+        queue.push(ShardId(1), records(Priority::Awaited, 1), MIB, "begun");
+        queue.push(ShardId(1), records(Priority::CatchUp, 1), MIB, "stale");
+        queue.take(Instant::ZERO);
+        let branch = label(Priority::Awaited, Kind::Branch { stream: 2 });
+        queue.push(ShardId(1), branch, 50, "branch");
+        queue.push(ShardId(1), records(Priority::CatchUp, 2), MIB, "new");
+        assert_eq!(drain(&mut queue), ["branch", "new"]);
+    }
+
+    #[test]
+    fn orphans_that_still_wait_are_not_queued_again() {
+        let mut queue = SendQueue::default();
+        let orphans = label(Priority::CatchUp, Kind::Orphans);
+        queue.push(ShardId(1), orphans, MIB, "first");
+        queue.push(ShardId(1), orphans, MIB, "again");
+        assert_eq!(drain(&mut queue), ["first"]);
+    }
+
+    #[test]
+    fn a_backlog_leaves_room_for_awaited_records() {
+        let mut queue = SendQueue::default();
+        for _ in 0..PEER_QUEUE_BYTES_MAX / MIB {
+            queue.push(ShardId(1), records(Priority::Live, 1), MIB, "lazy");
+        }
+        queue.push(ShardId(2), records(Priority::Awaited, 1), MIB, "awaited");
+        assert!(queue.unsent.all <= PEER_QUEUE_BYTES_MAX);
+        assert_eq!(drain(&mut queue)[0], "awaited");
+    }
+
+    #[test]
+    fn a_peer_without_receipts_gets_whole_messages_in_bounded_batches() {
+        let mut queue = SendQueue::default();
+        queue.disable_window();
+        for shard in (1..=3).map(ShardId) {
+            queue.push(shard, label(Priority::CatchUp, Kind::Chunk), 9 * MIB, ());
+        }
+        for _ in 0..3 {
+            let Batch { pieces, receipt } = queue.take(Instant::ZERO);
+            assert_eq!((pieces.len(), receipt), (1, None));
+            assert_eq!(pieces[0].range, 0..9 * MIB);
+        }
+    }
+}
