@@ -60,6 +60,8 @@ pub struct Network {
     flaky: BTreeMap<(Endpoint, Endpoint), u32>,
     /// What single links take longer, for each reason that there is.
     slow: BTreeMap<(Endpoint, Endpoint), Vec<u64>>,
+    /// Bytes a second of the links whose bandwidth is limited. The sending node applies the limit (`node/links.rs`).
+    bandwidths: BTreeMap<(Endpoint, Endpoint), u64>,
     noises: Vec<Noise>,
     delay_min_us: u64,
     delay_max_us: u64,
@@ -75,6 +77,7 @@ impl Network {
             cuts: BTreeMap::new(),
             flaky: BTreeMap::new(),
             slow: BTreeMap::new(),
+            bandwidths: BTreeMap::new(),
             noises: Vec::new(),
             delay_min_us,
             delay_max_us,
@@ -147,6 +150,14 @@ impl Network {
         }
     }
 
+    pub fn limit_bandwidth(&mut self, from: Endpoint, to: Endpoint, bytes_per_second: u64) {
+        self.bandwidths.insert((from, to), bytes_per_second);
+    }
+
+    pub fn bandwidth(&self, from: Endpoint, to: Endpoint) -> Option<u64> {
+        self.bandwidths.get(&(from, to)).copied()
+    }
+
     pub fn add_noise(&mut self, noise: Noise) {
         self.noises.push(noise);
     }
@@ -162,6 +173,7 @@ impl Network {
         self.cuts.clear();
         self.flaky.clear();
         self.slow.clear();
+        self.bandwidths.clear();
         self.noises.clear();
     }
 }

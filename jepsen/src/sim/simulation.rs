@@ -305,6 +305,12 @@ impl Simulation {
             let (from, to) = (Endpoint::Node(link.from), Endpoint::Node(link.to));
             self.env.network.slow_down(from, to, link.delay_us);
         }
+        for link in &self.env.world.narrow_links {
+            let (from, to) = (Endpoint::Node(link.from), Endpoint::Node(link.to));
+            self.env
+                .network
+                .limit_bandwidth(from, to, link.bytes_per_second);
+        }
         for (node, longest_us) in &self.env.world.slow_disks {
             self.hosts[*node].disk.slow_us = *longest_us;
         }

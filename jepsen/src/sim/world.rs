@@ -35,6 +35,8 @@ pub struct World {
     pub faults: FaultMix,
     /// Between these nodes, from the first to the second, everything takes longer while there are faults.
     pub slow_links: Vec<SlowLink>,
+    /// Between these nodes, from the first to the second, bandwidth is limited while there are faults.
+    pub narrow_links: Vec<NarrowLink>,
     /// The longest sync of some disks, by the number of the node.
     pub slow_disks: Vec<(usize, u64)>,
     /// Faults that begin just after something happened.
@@ -66,6 +68,13 @@ pub struct SlowLink {
     pub delay_us: u64,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct NarrowLink {
+    pub from: usize,
+    pub to: usize,
+    pub bytes_per_second: u64,
+}
+
 /// The dice of each situation.
 #[repr(u64)]
 #[derive(Clone, Copy)]
@@ -84,6 +93,7 @@ enum Part {
     Former,
     Gateway,
     FreshReaders,
+    NarrowLinks,
 }
 
 impl World {
@@ -98,7 +108,7 @@ impl World {
                 _ if !dense => share,
                 Part::Cluster | Part::FollowUps => 1_000,
                 Part::Faults | Part::FreshReaders | Part::Lasting => 300,
-                Part::SlowLinks | Part::SlowDisks | Part::Gateway => 200,
+                Part::SlowLinks | Part::NarrowLinks | Part::SlowDisks | Part::Gateway => 200,
                 // The others would only take time.
                 _ => 0,
             };
@@ -128,6 +138,8 @@ impl World {
             faults: on(Part::Faults).map_or(planned, |mut dice| FaultMix::draw(&mut dice)),
             slow_links: on(Part::SlowLinks)
                 .map_or_else(Vec::new, |mut dice| slow_links(&mut dice, nodes)),
+            narrow_links: on(Part::NarrowLinks)
+                .map_or_else(Vec::new, |mut dice| narrow_links(&mut dice, nodes)),
             slow_disks: on(Part::SlowDisks)
                 .map_or_else(Vec::new, |mut dice| slow_disks(&mut dice, nodes)),
             follow_ups: on(Part::FollowUps).map(|mut dice| FollowUps::draw(&mut dice)),
@@ -171,6 +183,22 @@ fn slow_links(dice: &mut Dice, nodes: usize) -> Vec<SlowLink> {
     slow
 }
 
+fn narrow_links(dice: &mut Dice, nodes: usize) -> Vec<NarrowLink> {
+    let share = *dice.pick(&[300, 1_000]);
+    let mut narrow = Vec::new();
+    for (from, to) in (0..nodes).flat_map(|from| (0..nodes).map(move |to| (from, to))) {
+        let bytes_per_second = *dice.pick(&[30_000, 125_000, 1_000_000]);
+        if from != to && dice.permille(share) {
+            narrow.push(NarrowLink {
+                from,
+                to,
+                bytes_per_second,
+            });
+        }
+    }
+    narrow
+}
+
 fn slow_disks(dice: &mut Dice, nodes: usize) -> Vec<(usize, u64)> {
     let longest_us = *dice.pick(&[30_000, 150_000, 600_000]);
     let some = (0..nodes).filter(|_| dice.permille(500));
@@ -191,6 +219,10 @@ impl fmt::Display for World {
         for link in &self.slow_links {
             let (from, to, ms) = (link.from + 1, link.to + 1, link.delay_us / 1_000);
             write!(f, "\nn{from} -> n{to} takes {ms} ms more")?;
+        }
+        for link in &self.narrow_links {
+            let (from, to, kbit) = (link.from + 1, link.to + 1, link.bytes_per_second / 125);
+            write!(f, "\nn{from} -> n{to} has a bandwidth of {kbit} kbit/s")?;
         }
         for (node, longest_us) in &self.slow_disks {
             let ms = longest_us / 1_000;
@@ -248,9 +280,10 @@ mod tests {
                 world.former.is_some(),
                 world.gateway,
                 world.fresh_readers,
+                !world.narrow_links.is_empty(),
             ]
         };
-        for situation in 0..12 {
+        for situation in 0..13 {
             let with = worlds.iter().filter(|world| on(world)[situation]);
             let alone = with.clone().filter(|world| {
                 let others = on(world).into_iter().filter(|on| *on);

@@ -124,10 +124,10 @@ impl Simulation {
     /// What is slow by itself, as long as there are faults.
     fn slow_places(&self) -> Vec<Disturbed> {
         let world = &self.env.world;
-        let links = world.slow_links.iter().map(|link| {
-            let (from, to) = (Endpoint::Node(link.from), Endpoint::Node(link.to));
-            Disturbed::Between(from, to)
-        });
+        let slow = world.slow_links.iter().map(|link| (link.from, link.to));
+        let narrow = world.narrow_links.iter().map(|link| (link.from, link.to));
+        let between = |(from, to)| Disturbed::Between(Endpoint::Node(from), Endpoint::Node(to));
+        let links = slow.chain(narrow).map(between);
         let disks = world.slow_disks.iter();
         let disks = disks.map(|(node, _)| Disturbed::At(Endpoint::Node(*node)));
         let all = links.chain(disks).filter(|_| !self.healed);

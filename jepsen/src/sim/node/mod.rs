@@ -6,6 +6,7 @@ mod disk;
 mod follow;
 mod host;
 mod leave;
+mod links;
 mod platform;
 mod process;
 mod running;

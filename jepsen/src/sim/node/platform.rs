@@ -1,13 +1,12 @@
 //! What is around a simulated process: its machine's clock and disk, the network, and the leases that it holds.
 
 use super::disk::Disk;
+use super::links::Links;
 use crate::sim::env::{Clock, Env, wall_ms};
 use crate::sim::event::Packet;
 use crate::sim::network::Endpoint;
-use std::cell::RefCell;
 use understudy_proto::{Epoch, ShardId};
 use understudy_protocol::control::NodeControl;
-use understudy_protocol::pace::CopyPace;
 use understudy_protocol::shard::effect::{self, Context};
 use understudy_protocol::testing::{KnownClients, TestFunctions};
 use understudy_protocol::time::{Duration, Instant};
@@ -58,7 +57,7 @@ pub fn context<'a>(
     platform: &'a Platform,
     leases: &'a Leases,
     clients: &'a KnownClients,
-    pace: &'a RefCell<CopyPace>,
+    pace: &'a Links,
 ) -> Context<'a> {
     Context {
         now: platform.now(),

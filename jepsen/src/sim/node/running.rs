@@ -4,6 +4,7 @@
 use super::calls::PendingCall;
 use super::damage::Damage;
 use super::leave::Stops;
+use super::links::Links;
 use super::platform::{Leases, Platform, context};
 use super::scrub::{PAGE_BYTES, Scrubs};
 use super::start_check::finds_nothing;
@@ -12,7 +13,6 @@ use crate::sim::event::Packet;
 use crate::sim::faults::Moment;
 use crate::sim::network::Endpoint;
 use crate::sim::setup::Cluster;
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{ClientId, Epoch, LogPosition, ProcessId, Revision, ShardId};
 use understudy_protocol::control::message::{Ask, HeartbeatAnswer};
@@ -38,7 +38,7 @@ pub struct Running {
     pub rows: BTreeMap<ShardId, ShardRow>,
     pub known: Revision,
     pub clients: KnownClients,
-    pub pace: RefCell<CopyPace>,
+    pub pace: Links,
     wanted: Revision,
     pub pending_calls: BTreeMap<Caller, PendingCall>,
     pub last_caller: u64,
@@ -71,7 +71,7 @@ impl Running {
                 distributions: env.distribution.into_iter().collect(),
                 ..KnownClients::default()
             },
-            pace: RefCell::new(copy_pace(env.seed, platform.now())),
+            pace: Links::new(copy_pace(env.seed, platform.now())),
             wanted: Revision::ZERO,
             pending_calls: BTreeMap::new(),
             last_caller: 0,
@@ -121,6 +121,7 @@ impl Running {
     }
 
     pub fn on_tick(&mut self, platform: &mut Platform) {
+        self.pace.advance(platform);
         self.copies.set_interval(self.control.interval());
         let mut ticked = self.copies.take_due(platform.now());
         if platform.env.seed % 8 == 5 {
@@ -477,9 +478,7 @@ impl Running {
                 if let Message::Records(records) = &message {
                     platform.env.count_formats(records);
                 }
-                if let Some(endpoint) = platform.env.endpoint(to) {
-                    platform.send(endpoint, Packet::Shard { shard, message });
-                }
+                self.pace.send(to, shard, message, platform);
             }
             Effect::Reply { caller, answer } => self.reply(caller, answer, platform),
             Effect::Sealed { caller, answer } => self.on_sealed(caller, answer, platform),
