@@ -10,6 +10,7 @@ use tokio::time::sleep;
 use understudy_client::Client;
 use understudy_proto::v1::NamespacePolicy;
 use understudy_proto::v1::namespace_policy::Mode;
+use understudy_protocol::features::FeatureLevel;
 use understudy_tools::local_cluster::LocalCluster;
 use understudy_tools::local_cluster::throttle::Throttle;
 
@@ -41,6 +42,23 @@ impl FarNode {
         }
         cluster.wait_ready(PATIENCE).await.unwrap();
         let client = serving::client(&cluster, PATIENCE).await;
+        // Until the feature level has risen, a record has each value twice.
+        let (managers, began) = (client.cluster(), Instant::now());
+        while managers
+            .status()
+            .await
+            .unwrap()
+            .feature_level
+            .unwrap_or_default()
+            .level
+            < FeatureLevel::KNOWN.0
+        {
+            assert!(
+                began.elapsed() < PATIENCE,
+                "the feature level does not rise"
+            );
+            sleep(Duration::from_millis(20)).await;
+        }
         let policy = NamespacePolicy {
             shards: 1,
             copies: 2,
