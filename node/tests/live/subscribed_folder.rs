@@ -207,3 +207,58 @@ async fn a_version_for_which_there_was_no_room_is_used_when_there_is() {
     fs::remove_file(filler).unwrap();
     until("it is used", || text(&file("other")) == big);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; `make live` runs it"]
+async fn every_user_can_read_the_versions_whatever_the_umask_is() {
+    let world = World::start().await;
+    fs::create_dir(world.at("files/nested")).unwrap();
+    let large = "x".repeat(1_100_000);
+    let files = [("nested/a", "1"), ("run", "#!/bin/sh\n"), ("large", &large)];
+    world.publish(&files, &[]);
+    let subscribe = |umask: &str, dir: &str| {
+        let line = "subscribe --once -n config --scope all/ --apply 'touch ../../by-command'";
+        let status = Command::new("sh")
+            .arg("-c")
+            .arg(format!("umask {umask}; exec \"$0\" {line} --dir \"$1\""))
+            .arg(env!("CARGO_BIN_EXE_understudy"))
+            .arg(world.at(dir))
+            .env("UNDERSTUDY_ENDPOINTS", &world.endpoints)
+            .env("UNDERSTUDY_DEADLINE_MS", "30000")
+            .stdout(Stdio::null())
+            .status();
+        assert!(status.unwrap().success());
+    };
+    let mode = |path: &str| fs::metadata(world.at(path)).unwrap().permissions().mode() & 0o777;
+    let set_mode = |path: &str, mode| {
+        fs::set_permissions(world.at(path), fs::Permissions::from_mode(mode)).unwrap();
+    };
+    for (umask, by_command) in [("077", 0o600), ("000", 0o666)] {
+        subscribe(umask, &format!("{umask}/dir"));
+        for (path, expected) in [
+            ("..", 0o755),
+            (".", 0o755),
+            ("versions", 0o755),
+            ("current", 0o755),
+            ("current/nested", 0o755),
+            ("current/nested/a", 0o444),
+            ("current/run", 0o555),
+            ("current/large", 0o444),
+            ("status.json", 0o644),
+            ("cache", 0o700),
+            ("cache/objects", 0o600),
+            ("by-command", by_command),
+        ] {
+            let path = format!("{umask}/dir/{path}");
+            assert_eq!(mode(&path), expected, "{path}");
+        }
+    }
+
+    // The operator's directory stays private, and an unreadable file is not carried over into the next version.
+    set_mode("077/dir", 0o750);
+    set_mode("077/dir/current/nested/a", 0o400);
+    world.publish(&[("new", "2")], &[]);
+    subscribe("077", "077/dir");
+    assert_eq!(mode("077/dir"), 0o750);
+    assert_eq!(mode("077/dir/current/nested/a"), 0o444);
+}

@@ -3,22 +3,22 @@
 //! Nothing is taken for granted of files that are there: somebody may have changed them, or a process been killed while it removed them.
 //! A file that is a program, because it begins with `#!` or as ELF, can be executed.
 
+use super::modes;
 use crate::commands::program_file::{begins_program, is_program};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::fs::{self, OpenOptions, Permissions};
+use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use understudy_client::{Named, Object, Value, ValueError, Values};
 use xxhash_rust::xxh3::Xxh3;
 
 /// Longest name of a file on usual file systems.
 const NAME_BYTES_MAX: usize = 255;
-const PROGRAM: u32 = 0o555;
-/// Others than the owner may have fewer rights, as the process's mask says.
+/// A file stays in use if only the permissions of other users differ: a command may have withdrawn them to protect a secret.
 const OWNERS: u32 = 0o700;
 
 /// Why a version has no folder here.
@@ -87,23 +87,24 @@ impl Contents {
         for (name, found) in &self.named {
             let path = folder.join(OsStr::from_bytes(name));
             if let Some(parent) = path.parent() {
-                fs::create_dir_all(parent)?;
+                modes::create_directories(parent)?;
             }
             if found.write_large_file(&path)? {
-                if is_program(&path)? {
-                    fs::set_permissions(&path, Permissions::from_mode(PROGRAM))?;
-                }
+                modes::set(&path, mode_of(is_program(&path)?))?;
                 continue;
             }
             let content = content(name, found)?;
             let same = before.map(|before| before.join(OsStr::from_bytes(name)));
-            let same = same.filter(|same| has(same, &content).unwrap_or(false));
+            let mode = mode_of(begins_program(&content));
+            let same =
+                same.filter(|same| has_mode(same, mode) && has(same, &content).unwrap_or(false));
             if same.is_none_or(|same| fs::hard_link(same, &path).is_err()) {
                 let mut options = OpenOptions::new();
                 // Other versions have the same file: nobody is to write into it.
                 let options = options.write(true).create_new(true);
-                let mut file = options.mode(mode_of(&content)).open(&path)?;
+                let mut file = options.mode(mode).open(&path)?;
                 file.write_all(&content)?;
+                modes::set(&path, mode)?;
             }
         }
         Ok(())
@@ -147,7 +148,7 @@ fn plain(name: &[u8], object: &Object) -> Result<Bytes, String> {
 /// Whether there is a file with this content that can be read, and executed if it is to be.
 fn has(path: &Path, content: &[u8]) -> io::Result<bool> {
     let about = fs::symlink_metadata(path)?;
-    let same_rights = (about.mode() ^ mode_of(content)) & OWNERS == 0;
+    let same_rights = (about.mode() ^ mode_of(begins_program(content))) & OWNERS == 0;
     if !about.is_file() || about.len() != content.len() as u64 || !same_rights {
         return Ok(false);
     }
@@ -158,10 +159,14 @@ fn is_file(path: &Path) -> bool {
     fs::symlink_metadata(path).is_ok_and(|about| about.is_file())
 }
 
-fn mode_of(content: &[u8]) -> u32 {
-    match begins_program(content) {
-        true => PROGRAM,
-        false => 0o444,
+fn has_mode(path: &Path, mode: u32) -> bool {
+    fs::symlink_metadata(path).is_ok_and(|about| about.mode() & 0o777 == mode)
+}
+
+fn mode_of(is_program: bool) -> u32 {
+    match is_program {
+        true => modes::PROGRAM,
+        false => modes::FILE,
     }
 }
 
@@ -225,9 +230,9 @@ mod tests {
         assert!(has(&path, published).is_err());
         fs::write(&path, published).unwrap();
         assert!(!has(&path, published).unwrap(), "it can be written");
-        fs::set_permissions(&path, Permissions::from_mode(0o444)).unwrap();
+        modes::set(&path, 0o444).unwrap();
         assert!(!has(&path, published).unwrap(), "it cannot be executed");
-        fs::set_permissions(&path, Permissions::from_mode(0o500)).unwrap();
+        modes::set(&path, 0o500).unwrap();
         assert!(has(&path, published).unwrap() && !has(&path, b"#!/bin/zz\n").unwrap());
         std::os::unix::fs::symlink(&path, folder.path().join("b")).unwrap();
         assert!(!has(&folder.path().join("b"), published).unwrap());

@@ -10,6 +10,7 @@
 
 use super::contents::{Contents, Unusable};
 use super::in_use::in_use;
+use super::modes;
 use crate::commands::output::note;
 use rustix::fs::syncfs;
 use std::collections::BTreeSet;
@@ -39,7 +40,7 @@ pub struct Folders {
 
 impl Folders {
     pub fn open(root: &Path) -> io::Result<Folders> {
-        fs::create_dir_all(root.join("versions"))?;
+        modes::create_directories(&root.join("versions"))?;
         // Commands run in the folder of the version, and get its path.
         let root = root.canonicalize()?;
         Ok(Folders {
@@ -64,7 +65,7 @@ impl Folders {
         let versions = self.root.join("versions");
         let beside = versions.join("new");
         remove(&beside)?;
-        fs::create_dir(&beside)?;
+        modes::create_directories(&beside)?;
         if let Err(why) = contents.write(&beside, self.last.as_deref()) {
             // It may be the room that everything else lacks.
             let _ = remove(&beside);
@@ -161,6 +162,7 @@ impl Folders {
     pub fn note(&self, name: &str, content: &[u8]) -> io::Result<()> {
         let beside = self.root.join(format!("{name}.new"));
         File::create(&beside)?.write_all(content)?;
+        modes::set(&beside, modes::STATUS)?;
         fs::rename(&beside, self.root.join(name))
     }
 

@@ -4,6 +4,7 @@ mod command;
 mod contents;
 mod folders;
 mod in_use;
+mod modes;
 mod status;
 
 use super::client::{ClientFlags, of_client};
