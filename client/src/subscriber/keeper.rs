@@ -247,12 +247,11 @@ impl Keeper {
     /// What a server needs to know to send only the rest.
     fn has(&self) -> Option<Has> {
         let (cluster_id, namespace_id) = self.store.of()?;
-        let saved = self.machine.saved();
-        let scope = saved.scope.as_ref()?;
+        let (at, scope) = self.machine.has()?;
         Some(Has {
             cluster_id,
             namespace_id,
-            at: Some(wire_pair(saved.newest.at)),
+            at: Some(wire_pair(at)),
             scope: scope.prefixes().to_vec(),
         })
     }
@@ -422,7 +421,7 @@ impl Keeper {
         let machine = &self.machine;
         let came = machine.saved().scope.is_some();
         if let Some(relaying) = self.relaying.as_ref().filter(|_| came) {
-            relaying.has(&machine.saved().newest, cut_off);
+            relaying.has(machine.saved(), cut_off);
         }
         let (newest, unused) = (machine.saved().newest.at, machine.rejected());
         let unused = unused.map(str::to_string);

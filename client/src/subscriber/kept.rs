@@ -2,6 +2,7 @@
 
 use super::entries;
 use super::files::{Content, Files};
+use super::relay::Versioned;
 use crate::object::{Object, Value, wire_pair, wire_value};
 use std::fs::File;
 use std::io;
@@ -176,6 +177,16 @@ fn written_by(object: &Object, record: LogPosition) -> Object {
         component.pair = record;
     }
     object
+}
+
+impl Versioned for Kept {
+    fn written_at(&self) -> LogPosition {
+        self.pair()
+    }
+
+    fn size_bytes(&self) -> u64 {
+        self.bytes()
+    }
 }
 
 impl PartialEq for Kept {

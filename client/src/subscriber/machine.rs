@@ -35,6 +35,8 @@ pub struct Machine<V> {
     step: Step<V>,
     /// Why the newest state is not shown.
     rejected: Option<String>,
+    /// A server listed an object as unchanged that the saved state lacks.
+    is_incomplete: bool,
 }
 
 #[derive(Debug)]
@@ -83,12 +85,25 @@ impl<V: Clone> Machine<V> {
             accepted: Vec::new(),
             step: Step::Idle,
             rejected: None,
+            is_incomplete: false,
         }
     }
 
     /// What is kept.
     pub fn saved(&self) -> &Saved<V> {
         &self.saved
+    }
+
+    /// The position and scope that a new stream starts from. `None`: no state has been received.
+    ///
+    /// An incomplete state is reported at position zero, so that the server sends every object. Otherwise each server would list the
+    /// missing object as unchanged again, and the subscriber would never get another state.
+    pub fn has(&self) -> Option<(LogPosition, &Scope)> {
+        let at = match self.is_incomplete {
+            true => LogPosition::ZERO,
+            false => self.saved.newest.at,
+        };
+        Some((at, self.saved.scope.as_ref()?))
     }
 
     pub fn shown(&self) -> Option<&State<V>> {
@@ -128,7 +143,9 @@ impl<V: Clone> Machine<V> {
     /// Up to there nothing changed that was not told.
     pub fn passed(&mut self, through: LogPosition) {
         self.assert_idle();
-        if self.coming.is_some() || through <= self.saved.newest.at {
+        // The stream says nothing about keys outside its scope, which a state of another scope may have.
+        let is_same_scope = self.saved.scope.as_ref() == Some(&self.scope);
+        if self.coming.is_some() || !is_same_scope || through <= self.saved.newest.at {
             return;
         }
         let shows_newest = self.shows_newest();
@@ -161,6 +178,7 @@ impl<V: Clone> Machine<V> {
             }
         };
         let more = part.more;
+        self.is_incomplete |= coming.lacks_any(&part.unchanged);
         coming.add(part)?;
         if more {
             self.coming = Some(coming);
@@ -203,6 +221,7 @@ impl<V: Clone> Machine<V> {
 
     /// The last part is there.
     fn came(&mut self, coming: Coming<V>) -> Option<Action<V>> {
+        self.is_incomplete = false;
         let removed = coming.removed(&self.saved.newest);
         let same = coming.put == 0 && removed.is_empty();
         let judged = self.shows_newest() || self.rejected.is_some();

@@ -28,10 +28,13 @@
 //!
 //! `machine` decides, on the states in `contents`, and is pure. The rest comes with the feature `subscriber`: `keeper` carries out what
 //! it says, with the folder of `cache`; `stream` follows a server, and says on each `open_stream` how the subscriber stands;
-//! `subscription` is what a program sees. Large files come behind the objects that name them (`fetching`), into `files`. Relays serve others with what `relaying` tells them.
+//! `subscription` is what a program sees. Large files come behind the objects that name them (`fetching`), into `files`. A relay receives its
+//! states through `relaying`, and the pure `relay` decides what its subscribers are sent.
 
 pub mod contents;
 pub mod machine;
+#[doc(hidden)]
+pub mod relay;
 
 #[cfg(feature = "subscriber")]
 mod cache;

@@ -9,7 +9,7 @@ use understudy_proto::v1::subscribe_response::{Begun, Offer, Settled};
 
 pub use super::files::Files;
 pub use super::kept::Kept;
-pub use super::machine::State;
+pub use super::machine::Saved;
 
 /// With what a relay starts.
 #[derive(Clone, Debug)]
@@ -41,8 +41,8 @@ pub trait Relaying: Send + Sync {
     /// It waits no more. If it was taken, the state that follows is what it makes.
     fn settled(&self, settled: &Settled);
 
-    /// This state is in the cache. `cut_off`: what was there before is not a part of its log.
-    fn has(&self, state: &State<Kept>, cut_off: bool);
+    /// The contents of the cache, whose scope may still be that of an earlier start. `cut_off`: the previous state is not in its log.
+    fn has(&self, saved: &Saved<Kept>, cut_off: bool);
 
     /// The newest state was that of the cluster then.
     fn fresh(&self, at: Instant);

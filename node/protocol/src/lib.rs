@@ -12,6 +12,7 @@ pub mod dedup;
 pub mod detector;
 pub mod evaluate;
 pub mod features;
+pub mod feed;
 pub mod fence;
 pub mod flow;
 pub mod invariants;

@@ -236,6 +236,10 @@ mutants! {
     SkipAfterChangeOfScope = "skip-after-change-of-scope";
     /// A relay accepts updates in the place of its subscribers.
     RelayAnswersItself = "relay-answers-itself";
+    /// A relay sends a delta to a subscriber whose position lies between two of the relay's own states.
+    RelayDeltaFromAnyPosition = "relay-delta-from-any-position";
+    /// A relay that starts with another scope serves its cache as if that had the new scope.
+    RelayServesOtherScope = "relay-serves-other-scope";
 }
 
 #[cfg(feature = "mutants")]

@@ -25,7 +25,7 @@ use understudy_proto::scope::Scope;
 use understudy_proto::v1::distribution_client::DistributionClient;
 use understudy_proto::v1::distribution_server::{Distribution, DistributionServer};
 use understudy_proto::v1::list_subscribers_response::Subscriber as Listed;
-use understudy_proto::v1::subscribe_request::{Answer, Begin, Kind as Said, Report};
+use understudy_proto::v1::subscribe_request::{Answer, Begin, Has, Kind as Said, Report};
 use understudy_proto::v1::subscribe_response::{Begun, Kind as Heard, Update};
 use understudy_proto::v1::{self, SubscribeRequest};
 use understudy_proto::{ClientId, LogPosition, RequestId, Sequence};
@@ -298,6 +298,16 @@ struct Relay {
 
 impl Relay {
     async fn start(folder: &Path, name: &str, port: u16, follow: &[u16]) -> Relay {
+        Relay::start_with_scope(folder, name, port, follow, &[]).await
+    }
+
+    async fn start_with_scope(
+        folder: &Path,
+        name: &str,
+        port: u16,
+        follow: &[u16],
+        scope: &[&str],
+    ) -> Relay {
         let listener = TcpListener::bind(("127.0.0.1", port)).await.unwrap();
         let bound = listener.local_addr().unwrap();
         let follow = follow.iter().map(|port| format!("127.0.0.1:{port}"));
@@ -306,6 +316,7 @@ impl Relay {
             data_dir: folder.join(name),
             namespace: "config".to_string(),
             follow: follow.collect(),
+            scope: scope.iter().map(|prefix| prefix.to_string()).collect(),
             ..RelayConfig::default()
         };
         assert_eq!(config.validate(), []);
@@ -330,6 +341,40 @@ impl Relay {
     async fn end(self) {
         self.stopper.stop();
         self.running.await.unwrap().unwrap();
+    }
+
+    async fn until_at(&self, version: u64) {
+        while self.admin.status()["through"]["version"] != version {
+            sleep(LOOK_EVERY).await;
+        }
+    }
+
+    /// The first update for a subscriber of a prefix, which has the state at `has`.
+    async fn first_update(&self, prefix: &'static str, has: Option<u64>) -> Result<Update, Status> {
+        let begin = Begin {
+            namespace: "config".to_string(),
+            subscriber_id: vec![5; 16].into(),
+            scope: vec![prefix.into()],
+            has: has.map(|version| Has {
+                cluster_id: vec![3; 16].into(),
+                namespace_id: 9,
+                at: pair(version),
+                scope: vec![prefix.into()],
+            }),
+            ..Begin::default()
+        };
+        let (requests, stream) = mpsc::channel(1);
+        let kind = Some(Said::Begin(begin));
+        requests.send(SubscribeRequest { kind }).await.unwrap();
+        let address = format!("http://127.0.0.1:{}", self.port);
+        let mut client = DistributionClient::connect(address).await.unwrap();
+        let responses = client.subscribe(ReceiverStream::new(stream)).await?;
+        let mut responses = responses.into_inner();
+        loop {
+            if let Some(Heard::Update(update)) = responses.message().await?.unwrap().kind {
+                return Ok(update);
+            }
+        }
     }
 
     /// Why nothing new comes.
@@ -534,6 +579,60 @@ async fn who_accepted_and_ended_while_its_relay_was_cut_off_has_accepted() {
         while origin.feed.left().is_empty() {
             sleep(LOOK_EVERY).await;
         }
+        relay.end().await;
+        origin.end(serving).await;
+    };
+    timeout(LIMIT, test).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_subscriber_at_a_state_that_the_relay_missed_gets_the_full_key_list() {
+    let test = async {
+        let folder = tempfile::tempdir().unwrap();
+        let origin = Origin::new(State::default());
+        origin.put("one");
+        let serving = origin.serve(0).await;
+        let relay = Relay::start(folder.path(), "relay", 0, &[serving.port]).await;
+        relay.until_at(1).await;
+        relay.end().await;
+        // The relay cannot know which keys the state at 2 had.
+        origin.put("two");
+        origin.put("three");
+        let relay = Relay::start(folder.path(), "relay", 0, &[serving.port]).await;
+        relay.until_at(3).await;
+        for (has, is_whole) in [(1, false), (2, true), (3, false)] {
+            let update = relay.first_update("all/", Some(has)).await.unwrap();
+            assert_eq!((update.through, update.whole), (pair(3), is_whole), "{has}");
+        }
+        relay.end().await;
+        origin.end(serving).await;
+    };
+    timeout(LIMIT, test).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_relay_with_a_wider_scope_serves_the_added_keys_only_once_it_has_them() {
+    let test = async {
+        let folder = tempfile::tempdir().unwrap();
+        let origin = Origin::new(State::default());
+        origin.put("one");
+        let serving = origin.serve(0).await;
+        let (follow, state) = ([serving.port], origin.state().clone());
+        let start = |scope| Relay::start_with_scope(folder.path(), "relay", 0, &follow, scope);
+        let relay = start(&["web/"]).await;
+        relay.until_at(1).await;
+        relay.end().await;
+        origin.end(serving).await;
+
+        let relay = start(&["web/", "all/"]).await;
+        relay.until_at(1).await;
+        relay.first_update("web/", None).await.unwrap();
+        let refused = relay.first_update("all/", None).await.unwrap_err();
+        assert!(refused.message().contains("scope was changed"), "{refused}");
+        let origin = Origin::new(state);
+        let serving = origin.serve(follow[0]).await;
+        let web = subscription(relay.port, "web").start().await.unwrap();
+        until(&web, "one").await;
         relay.end().await;
         origin.end(serving).await;
     };

@@ -78,6 +78,11 @@ impl<V: Clone> Coming<V> {
         Ok(())
     }
 
+    /// Whether the previous state lacks one of these keys.
+    pub fn lacks_any(&self, keys: &[Bytes]) -> bool {
+        keys.iter().any(|key| self.told.get(key).is_none())
+    }
+
     /// All of it came: what the cache has and the state has not.
     pub fn removed(&self, newest: &State<V>) -> Vec<Bytes> {
         let gone = |key: &&Bytes| self.state.objects.get(key).is_none();

@@ -305,3 +305,28 @@ fn what_took_effect_is_checked_again_when_something_else_changed() {
     assert!(machine.settled(UPDATE, at(8), true).is_err());
     assert_eq!(machine.settled(UPDATE, at(8), false), Ok(None));
 }
+
+#[test]
+fn a_state_that_lacks_an_unchanged_object_is_requested_again_from_the_start() {
+    let mut machine = OfText::new(scope(""), Saved::default());
+    take(&mut machine, part(3, true, &[("a", "1")]), Ok(()));
+    let mut listed = part(5, true, &[]);
+    listed.unchanged = vec!["a".into(), "b".into()];
+    assert!(machine.told(listed).is_err());
+    machine.disconnected();
+    assert_eq!(machine.has(), Some((LogPosition::ZERO, &scope(""))));
+    assert!(machine.told(part(2, true, &[])).is_err(), "it is older");
+    let complete = part(5, true, &[("a", "1"), ("b", "1")]);
+    take(&mut machine, complete, Ok(()));
+    assert_eq!(texts(machine.shown()), "a=1 b=1");
+    assert_eq!(machine.has(), Some((at(5), &scope(""))));
+}
+
+#[test]
+fn a_stream_of_another_scope_does_not_move_the_saved_position() {
+    let mut machine = OfText::new(scope(""), Saved::default());
+    take(&mut machine, part(3, true, &[("b", "1")]), Ok(()));
+    let mut narrower = OfText::new(scope("a"), machine.saved().clone());
+    narrower.passed(at(9));
+    assert_eq!(narrower.has(), Some((at(3), &scope(""))));
+}

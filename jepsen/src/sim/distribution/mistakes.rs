@@ -1,5 +1,6 @@
 //! Mistakes that can be built in here on purpose, see `understudy_protocol::mutant`: those of subscribers, and of who serves them.
 
+use understudy_client::subscriber::machine::Saved;
 use understudy_proto::LogPosition;
 use understudy_proto::scope::Scope;
 use understudy_protocol::mutant::Mutant;
@@ -38,4 +39,21 @@ pub fn scope_of_cache(had: Option<Scope>, wanted: &Scope) -> Option<Scope> {
         true => had.map(|_| wanted.clone()),
         false => had,
     }
+}
+
+/// The cache that a relay serves after a start with the scope `wanted`.
+pub fn cache_of_relay<V>(mut cache: Saved<V>, wanted: &Scope) -> Saved<V> {
+    if Mutant::RelayServesOtherScope.on() {
+        cache.scope = cache.scope.map(|_| wanted.clone());
+    }
+    cache
+}
+
+/// The position from which a relay computes the changes for a subscriber at `at`. `own`: the relay's states, ascending.
+pub fn start_of_delta(at: LogPosition, own: &[LogPosition]) -> LogPosition {
+    if !Mutant::RelayDeltaFromAnyPosition.on() {
+        return at;
+    }
+    let gap = own.windows(2).find(|two| two[0] < at && at < two[1]);
+    gap.map_or(at, |two| two[0])
 }

@@ -8,6 +8,7 @@ mod faults;
 mod mistakes;
 mod publisher;
 mod relay;
+mod stream;
 mod subscriber;
 
 pub use faults::faults;
@@ -16,20 +17,42 @@ pub use mistakes::follows_what_is_committed;
 use super::env::Env;
 use super::event::{Event, Packet};
 use super::network::Endpoint;
+use crate::dice::Dice;
+use bytes::Bytes;
 use publisher::Publisher;
 use relay::Relay;
 use subscriber::Subscriber;
+use understudy_client::subscriber::machine::{Breach, State};
+use understudy_client::subscriber::relay::Versioned;
+use understudy_proto::scope::Scope;
 use understudy_proto::{LogPosition, NamespaceId, ShardId};
+use understudy_protocol::invariants::Violation;
 use understudy_protocol::object::Value;
 use understudy_protocol::tables::{Command, NamespaceSettings, ReplicationMode};
 
-/// The components of an object, without who wrote them.
-pub type Values = Vec<(bytes::Bytes, Value)>;
+/// An object as subscribers and relays have it.
+#[derive(Clone, Debug)]
+pub struct Values {
+    /// The record that wrote the object last. For an open update, the record that opened it.
+    pub written_at: LogPosition,
+    pub components: Vec<(Bytes, Value)>,
+}
+
+impl Versioned for Values {
+    fn written_at(&self) -> LogPosition {
+        self.written_at
+    }
+
+    fn size_bytes(&self) -> u64 {
+        let sizes = self.components.iter().map(|(_, value)| value.size() as u64);
+        sizes.sum()
+    }
+}
 
 const SUBSCRIBERS: usize = 5;
 const PUBLISHERS: usize = 2;
 /// In half of the worlds that have a distribution.
-const RELAYS: usize = 2;
+const RELAYS: usize = 3;
 /// The third of the world.
 const NAMESPACE: NamespaceId = NamespaceId(3);
 
@@ -103,7 +126,8 @@ impl Distribution {
         };
         let subscribers =
             (0..SUBSCRIBERS).map(|number| Subscriber::new(seed, number, shard, nodes, relays));
-        let publishers = (0..PUBLISHERS).map(|number| Publisher::new(seed, number, shard, nodes));
+        let publishers =
+            (0..PUBLISHERS).map(|number| Publisher::new(seed, number, shard, nodes, relays > 0));
         Distribution {
             shard,
             subscribers: subscribers.collect(),
@@ -185,6 +209,32 @@ impl Distribution {
     pub fn missing(&self, at: LogPosition) -> Option<String> {
         let behind = self.subscribers.iter().find_map(|s| s.missing(at));
         let publishes = self.publishers.iter().find_map(Publisher::missing);
-        behind.or(publishes)
+        let relay = self.relays.iter().find_map(|relay| relay.missing(at));
+        behind.or(relay).or(publishes)
     }
+}
+
+fn draw_scope(dice: &mut Dice, scopes: &[&[&'static str]]) -> Scope {
+    let prefixes = dice.pick(scopes).iter();
+    let scope = Scope::new(prefixes.map(|prefix| Bytes::from(*prefix)));
+    scope.expect("there are a few prefixes")
+}
+
+/// I10: within its scope, the state of a subscriber or relay is the committed log at that position.
+fn check_state(shard: ShardId, scope: &Scope, state: &State<Values>, env: &mut Env) {
+    // After a start with a narrower scope, the state still has other objects for a while.
+    let objects = state.objects.iter().filter(|(key, _)| scope.holds(key));
+    let objects = objects.map(|(key, values)| (key.clone(), values.components.clone()));
+    let checked = env
+        .invariants
+        .on_shown(shard, scope, state.at, &objects.collect());
+    env.check(checked);
+}
+
+/// I10: a response always fits the state that its request named.
+fn report_breach(receiver: Endpoint, breach: &Breach, env: &mut Env) {
+    env.check(Err(Violation {
+        invariant: "I10",
+        what: format!("{receiver} cannot apply a response: {breach}"),
+    }));
 }

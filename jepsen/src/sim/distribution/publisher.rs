@@ -35,6 +35,8 @@ pub struct Publisher {
     calls: u64,
     node: usize,
     update: Option<Update>,
+    /// Each update also replaces a short-lived key, which a relay with a gap between its states never sees.
+    renames: bool,
     pub resting: bool,
 }
 
@@ -48,7 +50,7 @@ struct Update {
 }
 
 impl Publisher {
-    pub fn new(seed: u64, number: usize, shard: ShardId, nodes: usize) -> Publisher {
+    pub fn new(seed: u64, number: usize, shard: ShardId, nodes: usize, renames: bool) -> Publisher {
         let mut dice = Dice::new(seed, Purpose::Distribution, 30 + number as u64);
         Publisher {
             number,
@@ -60,6 +62,7 @@ impl Publisher {
             node: dice.index(nodes),
             dice,
             update: None,
+            renames,
             resting: false,
         }
     }
@@ -118,7 +121,10 @@ impl Publisher {
                 },
             }
         });
-        let ops: Vec<Op> = ops.collect();
+        let mut ops: Vec<Op> = ops.collect();
+        if self.renames {
+            ops.extend(self.rename());
+        }
         let absent = Precondition::Absent {
             key: key(&mut self.dice),
             absent: self.dice.permille(500),
@@ -128,6 +134,15 @@ impl Publisher {
             false => Vec::new(),
         };
         Request::new(id, super::NAMESPACE, ops, conditions, Sequence(0))
+    }
+
+    /// Creates the next of a few keys, and deletes the previous one.
+    fn rename(&self) -> [Op; 2] {
+        let prefix = ["all/", "a/"][self.number % 2];
+        let key = |sequence: u64| Bytes::from(format!("{prefix}t{}", sequence % 5));
+        let (old, new) = (key(self.sequence - 1), key(self.sequence));
+        let value = new.clone();
+        [Op::Delete { key: old }, Op::Put { key: new, value }]
     }
 
     fn attempt(&mut self, env: &mut Env) {

@@ -1,21 +1,33 @@
-//! A relay: it asks a node, or another relay, for what is new, as subscribers do, and answers those who ask it out of what it has. It has no
-//! application and decides nothing; subscribers speak to the primary themselves.
+//! A relay, built from the product's code: the subscriber's `Machine` receives states, `RelayState` decides what each subscriber lacks, and a
+//! `Follower` per connection (`stream.rs`) passes on later steps and offers.
+//!
+//! Only the process is simulated. The relay polls a node or an earlier relay, loses its upstream connection, and restarts, sometimes with
+//! another scope or an empty cache. Subscribers send their consent to the primary themselves.
 
-use super::{DistributionEvent, Values, mistakes};
+use super::stream::{Advance, OpenUpdate, Stream};
+use super::{DistributionEvent, Values, check_state, draw_scope, mistakes, report_breach};
 use crate::dice::{Dice, Purpose};
 use crate::sim::env::Env;
 use crate::sim::event::{Event, FollowAnswer, FollowRequest, Packet};
 use crate::sim::network::Endpoint;
-use bytes::Bytes;
-use std::collections::BTreeSet;
-use understudy_client::subscriber::machine::{Offer, Part, State};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use understudy_client::subscriber::machine::{Action, Machine, Offer, Saved};
+use understudy_client::subscriber::relay::RelayState;
 use understudy_proto::scope::Scope;
-use understudy_proto::{ShardId, SubscriberId};
+use understudy_proto::{LogPosition, ShardId, SubscriberId};
+use understudy_protocol::feed::{Decided, Offer as _, Waiting};
 use understudy_protocol::shard::subscriber_call::{ConsentAnswer, SubscriberRequest};
 
 const TICK_US: (u64, u64) = (10_000, 50_000);
-/// In a thousandth of its ticks it is cut off from everybody whom it asks.
-const ALONE_PERMILLE: u32 = 8;
+/// The chance per tick that the relay loses its upstream connection for a while.
+const ALONE_PERMILLE: u32 = 10;
+/// The chances that it also restarts then, and that a restart changes the scope or empties the cache.
+const RESTART_PERMILLE: u32 = 500;
+const OTHER_SCOPE_PERMILLE: u32 = 700;
+const EMPTY_CACHE_PERMILLE: u32 = 100;
+/// Mostly every key, so that most subscribers are served.
+const SCOPES: [&[&str]; 6] = [&[""], &[""], &[""], &["a/", "all/"], &["all/"], &["b/"]];
 
 #[derive(Debug)]
 pub struct Relay {
@@ -23,30 +35,44 @@ pub struct Relay {
     shard: ShardId,
     nodes: usize,
     dice: Dice,
-    asked: u64,
-    /// As its disk has it, so that its process may end at any time. `None`: nothing ever came.
-    state: Option<State<Values>>,
-    open: Vec<Offer<Values>>,
-    /// Who asked it.
+    /// The cache, which survives a restart.
+    disk: Saved<Values>,
+    process: Process,
+    requests: u64,
+    /// Requests up to this number were sent from an earlier state or process, so their responses are ignored.
+    outdated: u64,
+    /// The subscribers that have ever sent a request.
     served: BTreeSet<usize>,
     alone_until_us: u64,
     calm: bool,
 }
 
-fn everything() -> Scope {
-    Scope::new([Bytes::new()]).expect("an empty prefix is one")
+/// Everything that a restart loses.
+#[derive(Debug)]
+struct Process {
+    scope: Scope,
+    machine: Machine<Values>,
+    state: RelayState<Values>,
+    /// The position of each of its states, for a mistake on purpose.
+    positions: Vec<LogPosition>,
+    open: Vec<Arc<OpenUpdate>>,
+    /// The open update whose objects the relay has stored.
+    accepted: Option<Waiting>,
+    streams: BTreeMap<Endpoint, Stream>,
 }
 
 impl Relay {
     pub fn new(seed: u64, number: usize, shard: ShardId, nodes: usize) -> Relay {
+        let mut dice = Dice::new(seed, Purpose::Distribution, 50 + number as u64);
         Relay {
             number,
             shard,
             nodes,
-            dice: Dice::new(seed, Purpose::Distribution, 50 + number as u64),
-            asked: 0,
-            state: None,
-            open: Vec::new(),
+            process: Process::start(draw_scope(&mut dice, &SCOPES), Saved::default()),
+            dice,
+            disk: Saved::default(),
+            requests: 0,
+            outdated: 0,
             served: BTreeSet::new(),
             alone_until_us: 0,
             calm: false,
@@ -58,67 +84,150 @@ impl Relay {
         self.alone_until_us = 0;
     }
 
+    /// I13: the relay has the primary's state, which is at `at`.
+    pub fn missing(&self, at: LogPosition) -> Option<String> {
+        let (has, name) = (self.process.state.at(), self.endpoint());
+        (has != Some(at)).then(|| format!("{name} has {has:?}, the primary {at}"))
+    }
+
     pub fn on_tick(&mut self, env: &mut Env) {
         let delay = self.dice.between(TICK_US.0, TICK_US.1);
         let relay = self.number;
-        env.after(
-            delay,
-            Event::Distribution(DistributionEvent::AskForRelay { relay }),
-        );
-        if !self.calm && self.dice.permille(ALONE_PERMILLE) {
-            self.alone_until_us = env.now_us() + self.dice.between(100_000, 3_000_000);
-        }
+        let next = DistributionEvent::AskForRelay { relay };
+        env.after(delay, Event::Distribution(next));
         if env.now_us() < self.alone_until_us {
             return;
         }
-        self.asked += 1;
+        if self.calm || !self.dice.permille(ALONE_PERMILLE) {
+            return self.poll(env);
+        }
+        self.alone_until_us = env.now_us() + self.dice.between(100_000, 3_000_000);
+        if self.dice.permille(RESTART_PERMILLE) {
+            self.restart(env);
+        }
+    }
+
+    fn restart(&mut self, env: &mut Env) {
+        let scope = match self.dice.permille(OTHER_SCOPE_PERMILLE) {
+            true => draw_scope(&mut self.dice, &SCOPES),
+            false => self.process.scope.clone(),
+        };
+        if self.dice.permille(EMPTY_CACHE_PERMILLE) {
+            self.disk = Saved::default();
+        }
+        let (name, prefixes) = (self.endpoint(), scope.prefixes());
+        env.note(format_args!("{name} STARTS for {prefixes:?}"));
+        self.process = Process::start(scope, self.disk.clone());
+        self.outdated = self.requests;
+    }
+
+    // ---- the upstream server
+
+    fn poll(&mut self, env: &mut Env) {
+        self.requests += 1;
+        let has = self.process.machine.has();
         let request = FollowRequest {
-            number: self.asked,
+            number: self.requests,
             shard: self.shard,
-            scope: everything(),
-            has: self.state.as_ref().map(|state| (state.at, everything())),
-            accepted: None,
+            scope: self.process.scope.clone(),
+            has: has.map(|(at, scope)| (at, scope.clone())),
+            accepted: self.process.accepted,
         };
-        let node = Endpoint::Node(self.dice.index(self.nodes));
-        // All but the first follow the one before them, as long as that has something.
-        let to = match self.number.checked_sub(1) {
-            Some(before) if self.dice.permille(800) => Endpoint::Relay(before),
-            _ => node,
+        // The upstream server changes every second or so: a node, or any earlier relay.
+        let period = self.requests as usize / 30;
+        let upstream = match period % (self.number + 1) {
+            earlier if earlier < self.number => Endpoint::Relay(earlier),
+            _ => Endpoint::Node(self.dice.index(self.nodes)),
         };
-        env.send(Endpoint::Relay(self.number), to, Packet::Follow(request));
+        env.send(self.endpoint(), upstream, Packet::Follow(request));
     }
 
     pub fn on_followed(&mut self, answer: FollowAnswer, env: &mut Env) {
-        let FollowAnswer { part, open, .. } = answer;
-        let is_older = |state: &State<Values>| part.through < state.at;
-        if answer.number != self.asked || self.state.as_ref().is_some_and(is_older) {
+        if answer.number <= self.outdated {
             return;
         }
-        let mut state = match self.state.take() {
-            Some(state) if !part.whole => state,
-            _ => State::default(),
-        };
-        state.at = part.through;
-        for (key, values) in part.objects {
-            state.objects.insert(key, values);
+        self.outdated = self.requests;
+        match answer.outcome {
+            Some((at, applied)) => self.on_outcome(at, applied, env),
+            None => self.on_state(answer, env),
         }
-        for key in &part.deleted {
-            state.objects.remove(key);
-        }
-        self.state = Some(state);
-        self.open = open;
         if mistakes::a_relay_answers_itself() {
             self.accept_for_others(env);
         }
     }
 
+    /// The update that the relay has stored was decided.
+    fn on_outcome(&mut self, at: LogPosition, applied: bool, env: &mut Env) {
+        let accepted = self.process.accepted.take();
+        let (update, opened) = accepted.expect("the request named an update");
+        let machine = &mut self.process.machine;
+        machine.complete(update, |values| Values {
+            written_at: at,
+            ..values.clone()
+        });
+        let action = machine.settled(update, at, applied);
+        self.carry_out(action.expect("the relay has stored the update"), env);
+        let decided = Decided {
+            update,
+            opened,
+            at,
+            applied,
+        };
+        self.process.publish(false, Vec::new(), vec![decided]);
+    }
+
+    fn on_state(&mut self, answer: FollowAnswer, env: &mut Env) {
+        let FollowAnswer { part, open, .. } = answer;
+        let is_open = |name: Waiting| open.iter().any(|it| (it.update, it.opened) == name);
+        if part.whole || !self.process.accepted.is_some_and(is_open) {
+            self.process.machine.disconnected();
+            self.process.accepted = None;
+        }
+        let at = part.through;
+        match self.process.machine.told(part) {
+            Ok(action) => self.carry_out(action, env),
+            Err(breach) => return report_breach(self.endpoint(), &breach, env),
+        }
+        let known = self.process.open.iter().map(|offer| offer.name());
+        let closed = known.filter(|name| !is_open(*name));
+        let decided = closed.map(|(update, opened)| Decided {
+            update,
+            opened,
+            at,
+            applied: false,
+        });
+        let decided = decided.collect();
+        if let Some(offer) = open.first().filter(|_| self.process.accepted.is_none()) {
+            let action = self.process.machine.offered(offer.clone());
+            self.carry_out(action.expect("the relay has the state before it"), env);
+        }
+        self.process.publish(answer.cut_off, open, decided);
+    }
+
+    /// A relay has no application that could reject a state, and its disk writes at once.
+    fn carry_out(&mut self, mut action: Option<Action<Values>>, env: &mut Env) {
+        let process = &mut self.process;
+        while let Some(next) = action.take() {
+            match next {
+                Action::Check(_) => action = Some(process.machine.checked(Ok(()))),
+                Action::Keep(_) => {
+                    action = process.machine.kept();
+                    self.disk = process.machine.saved().clone();
+                }
+                Action::Show(state) => check_state(self.shard, &process.scope, &state, env),
+                Action::Answer { update, opened, .. } => process.accepted = Some((update, opened)),
+            }
+        }
+    }
+
     fn accept_for_others(&mut self, env: &mut Env) {
-        for offer in &self.open {
+        for offer in &self.process.open {
+            let (update, opened) = offer.name();
             for subscriber in &self.served {
                 let asks = SubscriberRequest::Answer(ConsentAnswer {
                     subscriber: SubscriberId(*subscriber as u128 + 1),
-                    update: offer.update,
-                    opened: offer.opened,
+                    update,
+                    opened,
                     refusal: None,
                 });
                 let (from, shard) = (Endpoint::Relay(self.number), self.shard);
@@ -128,52 +237,82 @@ impl Relay {
         }
     }
 
-    /// Who has more than the relay gets no answer, and asks elsewhere.
+    // ---- subscribers and later relays
+
+    /// A subscriber that cannot be served gets no response, and tries another server later.
     pub fn on_follow(&mut self, from: Endpoint, request: FollowRequest, env: &mut Env) {
         if let Endpoint::Subscriber(subscriber) = from {
             self.served.insert(subscriber);
         }
-        let Some(state) = &self.state else {
-            return;
-        };
-        let (at, scope) = (state.at, &request.scope);
-        if request.has.as_ref().is_some_and(|(has, _)| *has > at) {
-            return;
+        if let Some(answer) = self.process.serve(from, request) {
+            env.send(self.endpoint(), from, Packet::Followed(Box::new(answer)));
         }
-        let is_same = request
-            .has
-            .as_ref()
-            .is_some_and(|(has, had)| *has == at && had == scope);
-        let wanted = state.objects.iter().filter(|(key, _)| scope.holds(key));
-        let wanted = wanted.filter(|_| !is_same);
-        let part = Part {
-            through: at,
-            objects: wanted
-                .map(|(key, values)| (key.clone(), values.clone()))
-                .collect(),
-            deleted: Vec::new(),
-            unchanged: Vec::new(),
-            whole: !is_same,
-            more: false,
-        };
-        let open = self.open.iter().filter_map(|offer| within(offer, scope));
-        let answer = FollowAnswer {
-            number: request.number,
-            part,
-            outcome: None,
-            open: open.collect(),
-            cut_off: false,
-        };
-        let packet = Packet::Followed(Box::new(answer));
-        env.send(Endpoint::Relay(self.number), from, packet);
+    }
+
+    fn endpoint(&self) -> Endpoint {
+        Endpoint::Relay(self.number)
     }
 }
 
-fn within(offer: &Offer<Values>, scope: &Scope) -> Option<Offer<Values>> {
-    let changes = offer.changes.iter().filter(|(key, _)| scope.holds(key));
-    let changes: Vec<_> = changes.cloned().collect();
-    (!changes.is_empty()).then(|| Offer {
-        changes,
-        ..offer.clone()
-    })
+impl Process {
+    fn start(scope: Scope, disk: Saved<Values>) -> Process {
+        let mut state = RelayState::default();
+        state.update(&mistakes::cache_of_relay(disk.clone(), &scope), false);
+        Process {
+            machine: Machine::new(scope.clone(), disk),
+            scope,
+            positions: state.at().into_iter().collect(),
+            state,
+            open: Vec::new(),
+            accepted: None,
+            streams: BTreeMap::new(),
+        }
+    }
+
+    /// Passes the machine's newest state, and the changes to the open updates, to all streams.
+    fn publish(&mut self, cut_off: bool, open: Vec<Offer<Values>>, decided: Vec<Decided>) {
+        let saved = self.machine.saved();
+        let at = saved.newest.at;
+        let mut advance = match self.state.update(saved, cut_off) {
+            None => Advance::between_states(at, at, Some(Vec::new())),
+            Some(step) => {
+                let differences = step.changes.map(|changes| {
+                    let written = |values: Values| (values.written_at, values);
+                    let changes = changes.into_iter();
+                    changes.map(|(key, it)| (key, it.map(written))).collect()
+                });
+                Advance::between_states(step.from, step.to, differences)
+            }
+        };
+        if self.positions.last() != Some(&at) {
+            self.positions.push(at);
+        }
+        let is_decided = |name: Waiting| decided.iter().any(|it| (it.update, it.opened) == name);
+        self.open.retain(|offer| !is_decided(offer.name()));
+        for offer in open.into_iter().map(|offer| Arc::new(OpenUpdate(offer))) {
+            if self.open.iter().all(|known| known.name() != offer.name()) {
+                self.open.push(offer.clone());
+                advance.opened.push(offer);
+            }
+        }
+        advance.decided = decided;
+        self.streams.retain(|_, stream| stream.push(&advance));
+    }
+
+    fn serve(&mut self, from: Endpoint, request: FollowRequest) -> Option<FollowAnswer> {
+        if !self.scope.covers(&request.scope) {
+            return None;
+        }
+        let stream = self.streams.get_mut(&from);
+        if let Some(answer) = stream.and_then(|stream| stream.poll(&request)) {
+            return Some(answer);
+        }
+        self.streams.remove(&from);
+        let has = request.has.as_ref();
+        let has = has.map(|(at, had)| (mistakes::start_of_delta(*at, &self.positions), had));
+        let catch_up = self.state.catch_up(&request.scope, has)?;
+        let (stream, answer) = Stream::open(from, &request, catch_up, &self.open);
+        self.streams.insert(from, stream);
+        Some(answer)
+    }
 }

@@ -2,12 +2,11 @@
 //!
 //! It asks a node for what is new, again and again; so whatever is lost is asked for once more.
 
-use super::{DistributionEvent, Values, mistakes};
+use super::{DistributionEvent, Values, check_state, draw_scope, mistakes, report_breach};
 use crate::dice::{Dice, Purpose};
 use crate::sim::env::Env;
 use crate::sim::event::{Event, FollowAnswer, FollowRequest, Packet};
 use crate::sim::network::Endpoint;
-use bytes::Bytes;
 use std::collections::BTreeMap;
 use understudy_client::subscriber::machine::{Action, Machine, Mark, Saved, State};
 use understudy_proto::failure::Failure;
@@ -65,12 +64,6 @@ pub struct Subscriber {
     calm: bool,
 }
 
-fn scope(dice: &mut Dice) -> Scope {
-    let prefixes = dice.pick(&SCOPES).iter();
-    let scope = Scope::new(prefixes.map(|prefix| Bytes::from_static(prefix.as_bytes())));
-    scope.expect("there are a few prefixes")
-}
-
 impl Subscriber {
     pub fn new(
         seed: u64,
@@ -80,7 +73,7 @@ impl Subscriber {
         relays: usize,
     ) -> Subscriber {
         let mut dice = Dice::new(seed, Purpose::Distribution, 10 + number as u64);
-        let scope = scope(&mut dice);
+        let scope = draw_scope(&mut dice, &SCOPES);
         Subscriber {
             number,
             id: SubscriberId(number as u128 + 1),
@@ -117,7 +110,7 @@ impl Subscriber {
             return;
         }
         if self.run > 0 && !self.calm && self.dice.permille(200) {
-            self.scope = scope(&mut self.dice);
+            self.scope = draw_scope(&mut self.dice, &SCOPES);
         }
         self.run += 1;
         self.alive = true;
@@ -253,12 +246,12 @@ impl Subscriber {
             self.node = self.dice.index(self.nodes);
         }
         self.asked += 1;
-        let saved = self.machine.saved();
+        let has = self.machine.has();
         let request = FollowRequest {
             number: self.asked,
             shard: self.shard,
             scope: self.scope.clone(),
-            has: saved.scope.clone().map(|scope| (saved.newest.at, scope)),
+            has: has.map(|(at, scope)| (at, scope.clone())),
             accepted: self.accepted,
         };
         let from = Endpoint::Subscriber(self.number);
@@ -267,11 +260,10 @@ impl Subscriber {
 
     /// Most of the time a relay, where there are some.
     fn server(&self) -> Endpoint {
-        let turn = self.asked as usize / 50 + self.number;
-        match self.relays {
-            0 => Endpoint::Node(self.node),
-            _ if turn.is_multiple_of(3) => Endpoint::Node(self.node),
-            relays => Endpoint::Relay(turn % relays),
+        let period = self.asked as usize / 20 + self.number;
+        match period % (self.relays + 1) {
+            relay if relay < self.relays => Endpoint::Relay(relay),
+            _ => Endpoint::Node(self.node),
         }
     }
 
@@ -304,11 +296,7 @@ impl Subscriber {
         match self.machine.told(answer.part) {
             Ok(None) => {}
             Ok(action) => return self.act(action, env),
-            Err(breach) => {
-                let number = self.number + 1;
-                env.note(format_args!("u{number} is told what cannot be: {breach}"));
-                return;
-            }
+            Err(breach) => return report_breach(Endpoint::Subscriber(self.number), &breach, env),
         }
         for offer in answer.open {
             let name = (offer.update, offer.opened);
@@ -370,7 +358,10 @@ impl Subscriber {
             Value::Data(data) => String::from_utf8_lossy(data).contains(&mark),
             Value::Counter(_) => false,
         };
-        let mut values = state.objects.iter().flat_map(|(_, values)| values);
+        let mut values = state
+            .objects
+            .iter()
+            .flat_map(|(_, values)| &values.components);
         match values.any(|(_, value)| rejects(value)) {
             true => Err(format!("{mark} is not for u{}", self.number + 1)),
             false => Ok(()),
@@ -408,18 +399,11 @@ impl Subscriber {
 
     /// I10, I12: it is the committed log at that record, and never an older one than before.
     fn show(&mut self, state: &State<Values>, env: &mut Env) {
-        // With a narrower scope than before it still has more for a while.
-        let objects = state.objects.iter();
-        let objects = objects.filter(|(key, _)| self.scope.holds(key));
-        let shown = objects.map(|(key, values)| (key.clone(), values.clone()));
-        let shown: BTreeMap<Bytes, Values> = shown.collect();
         let (number, at) = (self.number + 1, state.at);
-        env.note(format_args!(
-            "u{number} shows {at}, {} objects",
-            shown.len()
-        ));
-        let checked = env.invariants.on_shown(self.shard, &self.scope, at, &shown);
-        env.check(checked);
+        let objects = state.objects.iter();
+        let count = objects.filter(|(key, _)| self.scope.holds(key)).count();
+        env.note(format_args!("u{number} shows {at}, {count} objects"));
+        check_state(self.shard, &self.scope, state, env);
         if at < self.shown {
             let what = format!("u{number} shows {at} after {}", self.shown);
             env.check(Err(understudy_protocol::invariants::Violation {

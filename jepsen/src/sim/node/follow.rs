@@ -208,7 +208,11 @@ impl Reader<'_> {
                 .objects
                 .into_iter()
                 .filter(|(key, _)| !is_reserved(key) && scope.holds(key));
-            let changes: Vec<_> = changes.collect();
+            let values = |components| Values {
+                written_at: object.last.pair,
+                components,
+            };
+            let changes: Vec<_> = changes.map(|(key, it)| (key, it.map(values))).collect();
             if !changes.is_empty() {
                 open.push(Offer {
                     update,
@@ -244,5 +248,8 @@ fn written(record: &Record, scope: &Scope) -> Vec<Bytes> {
 
 fn values(object: Object) -> Values {
     let components = object.components.into_iter();
-    components.map(|c| (c.name, c.value)).collect()
+    Values {
+        written_at: object.last.pair,
+        components: components.map(|c| (c.name, c.value)).collect(),
+    }
 }

@@ -1,38 +1,18 @@
-//! One step of a distribution's log, read once for all subscribers: what changed, and what became of updates that need consent.
+//! The steps of a distribution as a server has them: objects are wire messages, and offers have deadlines.
 
 use bytes::Bytes;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 use understudy_ports::wire;
 use understudy_proto::scope::Scope;
-use understudy_proto::v1::subscribe_response::{self as told, Update};
+use understudy_proto::v1::subscribe_response as told;
 use understudy_proto::{LogPosition, RequestId, v1};
-use understudy_protocol::shard::branch;
+use understudy_protocol::feed::{self, Waiting};
 
-/// From one committed state to a newer one, or to the same one with another update that waits.
-#[derive(Debug, Default)]
-pub struct Advance {
-    pub from: LogPosition,
-    pub to: LogPosition,
-    /// The branch that it is on.
-    pub epoch_starts: Vec<LogPosition>,
-    /// `None`: each subscriber has to be brought up to date by itself.
-    pub changes: Option<Vec<Change>>,
-    /// What waits for consent from here on, in the log's order.
-    pub opened: Vec<Arc<Offer>>,
-    /// What waits no more, in the log's order.
-    pub decided: Vec<Decided>,
-}
+/// A relay is offered an update again if the deadline has moved by more than this, because it reports the remaining time to others.
+const MORE_TIME: Duration = Duration::from_secs(1);
 
-#[derive(Clone, Debug)]
-pub struct Change {
-    pub key: Bytes,
-    /// The first and the last record of this step that changed it.
-    pub first: LogPosition,
-    pub last: LogPosition,
-    /// As it is in the end; `None`: it is gone.
-    pub object: Option<v1::Object>,
-}
+pub type Advance = feed::Advance<v1::Object, Offer>;
+pub type Change = feed::Change<v1::Object>;
 
 /// An update that waits for consent.
 #[derive(Clone, Debug)]
@@ -50,58 +30,26 @@ pub struct Offer {
     pub objects: Vec<(Bytes, Option<v1::Object>)>,
 }
 
-#[derive(Clone, Copy, Debug)]
-pub struct Decided {
-    pub update: RequestId,
-    pub opened: LogPosition,
-    /// The record with its outcome.
-    pub at: LogPosition,
-    /// That record makes the changes that were offered.
-    pub applied: bool,
-}
-
-impl Advance {
-    /// Whether it tells somebody with the state at that position all that is new.
-    pub fn follows(&self, at: LogPosition) -> bool {
-        let has = self.from <= at && branch::holds(&self.epoch_starts, self.to, at);
-        has && self.changes.is_some()
+impl feed::Offer for Offer {
+    fn name(&self) -> Waiting {
+        (self.update, self.opened)
     }
 
-    fn changes(&self) -> impl Iterator<Item = &Change> {
-        self.changes.iter().flatten()
+    fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.objects.iter().map(|(key, _)| key)
     }
 
-    /// What changed after a position in a scope. `None`: nothing.
-    pub fn update(&self, scope: &Scope, after: LogPosition) -> Option<Update> {
-        let mut update = Update {
-            through: Some(wire::log_position(self.to)),
-            ..Update::default()
-        };
-        let changes = self.changes().filter(|change| change.last > after);
-        for change in changes.filter(|change| scope.holds(&change.key)) {
-            match &change.object {
-                Some(object) => update.objects.push(object.clone()),
-                None => update.deleted.push(change.key.clone()),
-            }
-        }
-        let some = !update.objects.is_empty() || !update.deleted.is_empty();
-        some.then_some(update)
+    fn writes(&self, key: &Bytes) -> bool {
+        let found = self.objects.binary_search_by(|(other, _)| other.cmp(key));
+        found.is_ok()
     }
 
-    /// Whether somebody with the state at that position, who takes what an update offered, has all that is in its scope at its
-    /// outcome. As long as the update waits nobody else writes its objects.
-    pub fn is_all(
-        &self,
-        scope: &Scope,
-        after: LogPosition,
-        offer: &Offer,
-        at: LogPosition,
-    ) -> bool {
-        let is_missing = |change: &Change| {
-            let between = change.last > after && change.first < at;
-            between && scope.holds(&change.key) && !offer.writes(&change.key)
-        };
-        !self.changes().any(is_missing)
+    fn is_open(&self) -> bool {
+        self.is_open
+    }
+
+    fn extends(&self, earlier: &Offer) -> bool {
+        self.until > earlier.until + MORE_TIME
     }
 }
 
@@ -127,11 +75,6 @@ impl Offer {
             until: Instant::now() + self.time,
             ..self.clone()
         }
-    }
-
-    fn writes(&self, key: &Bytes) -> bool {
-        let found = self.objects.binary_search_by(|(other, _)| other.cmp(key));
-        found.is_ok()
     }
 
     /// What of it is in a scope. `None`: nothing.
@@ -177,5 +120,7 @@ mod tests {
         offer.until = Instant::now();
         assert_eq!(left(&offer), 30_000);
         assert!(left(&offer.renewed()) > 20_000);
+        assert!(feed::Offer::extends(&offer.renewed(), &offer));
+        assert!(!feed::Offer::extends(&offer, &offer));
     }
 }

@@ -1,6 +1,5 @@
 //! What a subscriber says first, checked alike by nodes and relays.
 
-use super::source::SubscriberState;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -14,6 +13,7 @@ use understudy_proto::scope::Scope;
 use understudy_proto::v1::SubscribeRequest;
 use understudy_proto::v1::list_subscribers_response::Subscriber;
 use understudy_proto::v1::subscribe_request::{Begin, Has, Kind};
+use understudy_protocol::feed::{self, SubscriberState};
 
 /// How long the first message may take.
 const LIMIT: Duration = Duration::from_secs(10);
@@ -102,6 +102,16 @@ impl Role {
             (true, _) => Role::Relay,
             (false, 0) => Role::Silent,
             (false, _) => Role::Consents,
+        }
+    }
+}
+
+impl From<Role> for feed::Role {
+    fn from(role: Role) -> feed::Role {
+        match role {
+            Role::Silent => feed::Role::Silent,
+            Role::Consents => feed::Role::Consents,
+            Role::Relay => feed::Role::Relay,
         }
     }
 }

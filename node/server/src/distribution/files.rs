@@ -154,7 +154,7 @@ impl ToSend {
 
 #[cfg(test)]
 mod tests {
-    use super::super::source::{Piece, SubscriberState};
+    use super::super::{Piece, SubscriberState};
     use super::*;
     use futures::future::BoxFuture;
     use understudy_proto::large_file::LargeFile;

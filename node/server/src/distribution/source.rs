@@ -7,17 +7,7 @@ use understudy_proto::failure::Failure;
 use understudy_proto::large_file::{FileHash, LargeFile};
 use understudy_proto::scope::Scope;
 use understudy_proto::v1::subscribe_response::Update;
-use understudy_proto::{LogPosition, RequestId};
-
-/// What a subscriber has: the state at a position, in a scope.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SubscriberState {
-    pub at: LogPosition,
-    pub scope: Scope,
-}
-
-/// An update that waits for consent, and the record that opened it.
-pub type Waiting = (RequestId, LogPosition);
+use understudy_protocol::feed::{SubscriberState, Waiting};
 
 /// A piece of what a subscriber lacks.
 #[derive(Debug)]

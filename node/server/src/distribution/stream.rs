@@ -1,11 +1,12 @@
 //! One subscriber's stream: first what it lacks, then every change in its scope and what waits for consent, and an answer to each report.
 
+use super::advance::Offer;
 use super::begin::Role;
 use super::feed::{News, Place};
 use super::files::FileStream;
-use super::follower::Follower;
+use super::messages::to_wire;
 use super::parts::{in_parts, size_of};
-use super::source::{Piece, Source, SubscriberState};
+use super::source::{Piece, Source};
 use super::turn::Turn;
 use futures::Stream;
 use std::pin::{Pin, pin};
@@ -25,6 +26,7 @@ use understudy_proto::v1::subscribe_request::{Answer, Kind as Said, Report};
 use understudy_proto::v1::subscribe_response::{Begun, Kind, Standing};
 use understudy_proto::v1::{SubscribeRequest, SubscribeResponse};
 use understudy_proto::{LogPosition, SubscriberId};
+use understudy_protocol::feed::{Follower, SubscriberState};
 use understudy_protocol::shard::subscriber_call::ConsentAnswer;
 
 /// Who reported nothing for so long is gone. Reports come about every 5 s.
@@ -87,7 +89,7 @@ impl SubscriberStream {
         let mut news = self.place.feed.news.subscribe();
         self.place.feed.check_runs()?;
         let mut subscriber = Subscriber {
-            follower: Follower::new(self.scope, self.has, self.role),
+            follower: Follower::new(self.scope, self.has, self.role.into()),
             source: self.source,
             place: self.place,
             turns: self.turns,
@@ -106,7 +108,10 @@ impl SubscriberStream {
                     let begun = Instant::now();
                     match next {
                         Ok(News::Advance(advance)) => match subscriber.follower.follow(&advance) {
-                            Some(told) => subscriber.tell_news(told).await?,
+                            Some(messages) => {
+                                let told = to_wire(messages, subscriber.follower.scope());
+                                subscriber.tell_news(told).await?;
+                            }
                             None => subscriber.catch_up().await?,
                         },
                         Ok(News::End(failure)) => return Err(failure),
@@ -144,7 +149,7 @@ impl SubscriberStream {
 }
 
 struct Subscriber {
-    follower: Follower,
+    follower: Follower<Offer>,
     source: Arc<dyn Source>,
     place: Place,
     turns: Arc<Semaphore>,
@@ -251,7 +256,8 @@ impl Subscriber {
                     let offers = self.place.feed.offers();
                     let mut told = vec![Kind::Update(update)];
                     let follower = &mut self.follower;
-                    told.extend(follower.on_caught_up(through, whole, waiting, &offers));
+                    let messages = follower.on_caught_up(through, whole, waiting, &offers);
+                    told.extend(to_wire(messages, follower.scope()));
                     self.tell(told, &mut turn).await?;
                     self.taken(turn).await;
                     return Ok(true);
@@ -458,7 +464,11 @@ mod tests {
         };
         let (out, mut taken) = mpsc::channel(1);
         let subscriber = Subscriber {
-            follower: Follower::new(Scope::new([Bytes::new()]).unwrap(), None, Role::Silent),
+            follower: Follower::new(
+                Scope::new([Bytes::new()]).unwrap(),
+                None,
+                Role::Silent.into(),
+            ),
             source: Arc::new(Nothing),
             place: feed.enter(listed).unwrap(),
             turns: Arc::new(Semaphore::new(1)),

@@ -2,9 +2,8 @@
 //!
 //! The subscription's thread tells it in the order of the log. It has the state for those who come, and decides nothing.
 
-use super::held::{Lacks, Newer, RelayState};
 use crate::distribution::{
-    Advance, Change, Decided, Feed, FreshUpTo, Offer, Piece, Source, SubscriberState, Waiting,
+    Advance, Decided, Feed, FreshUpTo, Offer, PART_BYTES, Piece, Source, SubscriberState, Waiting,
 };
 use bytes::Bytes;
 use futures::future::{BoxFuture, ready};
@@ -14,7 +13,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
-use understudy_client::subscriber::relaying::{Files, Kept, Own, Relaying, State};
+use understudy_client::subscriber::machine::Part;
+use understudy_client::subscriber::relay::RelayState;
+use understudy_client::subscriber::relaying::{Files, Kept, Own, Relaying, Saved};
 use understudy_ports::clock;
 use understudy_ports::wire;
 use understudy_proto::failure::{Failure, Reason};
@@ -25,6 +26,7 @@ use understudy_proto::v1::Object;
 use understudy_proto::v1::subscribe_request::Kind;
 use understudy_proto::v1::subscribe_response::{self as told, Begun};
 use understudy_proto::{LogPosition, SubscriberId};
+use understudy_protocol::feed::Difference;
 
 /// What is still open was offered again so long after the first state of a stream, behind which it comes.
 const OFFERED_WITHIN: Duration = Duration::from_secs(5);
@@ -35,7 +37,7 @@ const PARTS_MAX: usize = 1;
 #[derive(Debug, Default)]
 pub struct Hub {
     pub feed: Arc<Feed>,
-    held: Mutex<RelayState>,
+    held: Mutex<RelayState<Kept>>,
     upstream: Mutex<Upstream>,
     /// The way of its state: this relay, then those before it. Whoever follows it has to know that.
     way: watch::Sender<Vec<Bytes>>,
@@ -79,6 +81,11 @@ impl Hub {
         self.upstream.lock().of.clone().filter(|_| has_state)
     }
 
+    /// Whether the cached state has all objects of a scope.
+    pub fn covers(&self, scope: &Scope) -> bool {
+        self.held.lock().covers(scope)
+    }
+
     /// Up to where the state is, and how old it is at most.
     pub fn stands(&self) -> (Option<LogPosition>, Option<Duration>) {
         let at = self.held.lock().at();
@@ -109,12 +116,9 @@ impl Hub {
         let held = self.held.lock();
         let at = held.at().unwrap_or_default();
         self.feed.advance(Advance {
-            from: at,
-            to: at,
-            epoch_starts: held.epoch_starts(),
-            changes: Some(Vec::new()),
             opened,
             decided,
+            ..Advance::between_states(at, at, Some(Vec::new()))
         });
     }
 }
@@ -209,11 +213,8 @@ impl Relaying for Hub {
         }
     }
 
-    fn has(&self, state: &State<Kept>, cut_off: bool) {
-        let (newer, epoch_starts) = {
-            let mut held = self.held.lock();
-            (held.take(state, cut_off), held.epoch_starts())
-        };
+    fn has(&self, saved: &Saved<Kept>, cut_off: bool) {
+        let step = self.held.lock().update(saved, cut_off);
         let (fresh, decided, settled) = {
             let mut upstream = self.upstream.lock();
             let in_step = *upstream.in_step.get_or_insert_with(Instant::now);
@@ -221,19 +222,16 @@ impl Relaying for Hub {
                 true => std::mem::take(&mut upstream.unheard),
                 false => BTreeSet::new(),
             };
-            let decided = upstream.taken.take_if(|_| newer.is_some());
+            let decided = upstream.taken.take_if(|_| step.is_some());
             (upstream.fresh, decided, settled)
         };
-        let at = state.at;
+        let at = saved.newest.at;
         self.feed.stands(FreshUpTo { at, fresh });
-        if let Some(newer) = newer {
+        if let Some(step) = step {
+            let differences = step.changes.and_then(differences);
             self.feed.advance(Advance {
-                from: newer.from,
-                to: newer.to,
-                epoch_starts,
-                changes: changes(&newer),
-                opened: Vec::new(),
                 decided: decided.into_iter().collect(),
+                ..Advance::between_states(step.from, step.to, differences)
             });
         }
         let settled = settled.into_iter().map(|(update, opened)| Decided {
@@ -254,23 +252,33 @@ impl Relaying for Hub {
     }
 }
 
-/// `None`: they are too much to be kept for everybody.
-fn changes(newer: &Newer) -> Option<Vec<Change>> {
-    let kept = newer.changes.iter().filter_map(|(_, kept)| kept.as_ref());
-    if kept.map(Kept::bytes).sum::<u64>() > SHARED_UPDATE_BYTES_MAX as u64 {
+/// `None`: the changes are too large to keep in memory for all subscribers, or cannot be read.
+fn differences(changes: Vec<(Bytes, Option<Kept>)>) -> Option<Vec<Difference<Object>>> {
+    let size = |(key, kept): &(Bytes, Option<Kept>)| {
+        key.len() as u64 + kept.as_ref().map_or(0, Kept::bytes)
+    };
+    if changes.iter().map(size).sum::<u64>() > SHARED_UPDATE_BYTES_MAX as u64 {
         return None;
     }
-    let change = |(key, kept): &(Bytes, Option<Kept>)| {
-        let at = kept.as_ref().map_or(newer.to, Kept::pair);
-        let object = kept.as_ref().map(Kept::wire).transpose();
-        Some(Change {
-            key: key.clone(),
-            first: at,
-            last: at,
-            object: object.ok()?,
-        })
+    let difference = |(key, kept): (Bytes, Option<Kept>)| match kept {
+        Some(kept) => Some((key, Some((kept.pair(), kept.wire().ok()?)))),
+        None => Some((key, None)),
     };
-    newer.changes.iter().map(change).collect()
+    changes.into_iter().map(difference).collect()
+}
+
+/// May read large objects from the disk.
+fn to_update(part: Part<Kept>, cut_off: bool) -> io::Result<told::Update> {
+    let objects = part.objects.iter().map(|(_, kept)| kept.wire());
+    Ok(told::Update {
+        through: Some(wire::log_position(part.through)),
+        objects: objects.collect::<io::Result<_>>()?,
+        deleted: part.deleted,
+        unchanged: part.unchanged,
+        whole: part.whole,
+        cut_off,
+        more: part.more,
+    })
 }
 
 impl Source for Hub {
@@ -283,26 +291,24 @@ impl Source for Hub {
         let offers = self.feed.offers();
         let waiting = offers.iter().map(|it| (it.update, it.opened)).collect();
         let has = has.map(|has| (has.at, &has.scope));
-        match self.held.lock().lacks(scope, has) {
-            // There is room for it.
-            Lacks::NotHere => drop(tell.try_send(Ok(Piece::Behind))),
-            Lacks::Told(telling) => {
-                // It may read large objects from the disk, and waits for the subscriber.
-                tokio::task::spawn_blocking(move || {
-                    let mut waiting = Some(waiting);
-                    let mut take = |part: told::Update| {
-                        let piece = match part.more {
-                            true => Piece::Part(part),
-                            false => Piece::Last(part, waiting.take().unwrap_or_default()),
-                        };
-                        tell.blocking_send(Ok(piece)).is_ok()
-                    };
-                    if let Err(error) = telling.tell(&mut take) {
-                        let _ = tell.blocking_send(Err(unreadable(&error)));
-                    }
-                });
-            }
-        }
+        let Some(catch_up) = self.held.lock().catch_up(scope, has) else {
+            // The channel is empty, so the send succeeds.
+            drop(tell.try_send(Ok(Piece::Behind)));
+            return told;
+        };
+        // Sending may read large objects from the disk, and waits for the subscriber.
+        tokio::task::spawn_blocking(move || {
+            let (cut_off, mut waiting) = (catch_up.cut_off, Some(waiting));
+            catch_up.send(PART_BYTES as u64, |part| {
+                let piece = match to_update(part, cut_off) {
+                    Ok(update) if update.more => Ok(Piece::Part(update)),
+                    Ok(update) => Ok(Piece::Last(update, waiting.take().unwrap_or_default())),
+                    Err(error) => Err(unreadable(&error)),
+                };
+                let is_readable = piece.is_ok();
+                tell.blocking_send(piece).is_ok() && is_readable
+            });
+        });
         told
     }
 
@@ -312,7 +318,7 @@ impl Source for Hub {
         hash: FileHash,
     ) -> BoxFuture<'static, Result<Option<LargeFile>, Failure>> {
         let named = |object: &Object| LargeFile::of(object).filter(|file| file.hash == hash);
-        let kept = self.held.lock().object(key);
+        let kept = self.held.lock().object(key).cloned();
         let in_state = kept.and_then(|kept| kept.wire().ok());
         let offers = self.feed.offers();
         let offered = offers.iter().flat_map(|offer| &offer.objects);

@@ -1,12 +1,9 @@
 //! A relay: it follows a distribution as every subscriber does, with the same cache, and serves others from that, also when it is cut off
 //! or started without the cluster.
 //!
-//! It owns nothing and decides nothing, so a site may run several. `hub` takes what comes and has it for all; `held` says what somebody
-//! lacks; `speaker` passes on who is subscribed here and what they answer; `service` is the port.
+//! It owns nothing and decides nothing, so a site may run several. `hub` takes what comes and has it for all; the client's
+//! `subscriber::relay` decides what a subscriber lacks; `speaker` passes on who is subscribed here and what they answer; `service` is the port.
 
-mod branch;
-mod gone;
-mod held;
 mod hub;
 mod service;
 mod speaker;

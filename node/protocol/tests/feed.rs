@@ -1,0 +1,237 @@
+//! The messages that a node or relay sends to a connected subscriber.
+
+use bytes::Bytes;
+use std::sync::Arc;
+use understudy_proto::scope::Scope;
+use understudy_proto::{ClientId, LogPosition, RequestId, Sequence};
+use understudy_protocol::feed::{self, Change, Decided, Message, Role, SubscriberState, Waiting};
+
+type Advance = feed::Advance<(), Offer>;
+type Follower = feed::Follower<Offer>;
+
+#[derive(Clone)]
+struct Offer {
+    opened: LogPosition,
+    keys: [Bytes; 2],
+    deadline: u64,
+}
+
+impl feed::Offer for Offer {
+    fn name(&self) -> Waiting {
+        (UPDATE, self.opened)
+    }
+
+    fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.keys.iter()
+    }
+
+    fn is_open(&self) -> bool {
+        false
+    }
+
+    fn extends(&self, earlier: &Offer) -> bool {
+        self.deadline > earlier.deadline
+    }
+}
+
+const UPDATE: RequestId = RequestId {
+    client: ClientId(1),
+    sequence: Sequence(1),
+};
+
+fn at(version: u64) -> LogPosition {
+    LogPosition::new(1, version)
+}
+
+/// The keys changed with the records from `first` to `last`.
+fn step(from: u64, to: u64, changed: &[(&'static str, u64, u64)]) -> Advance {
+    let change = |(key, first, last): &(&'static str, u64, u64)| Change {
+        key: Bytes::from(*key),
+        first: at(*first),
+        last: at(*last),
+        object: Some(()),
+    };
+    Advance {
+        from: at(from),
+        to: at(to),
+        epoch_starts: vec![at(1)],
+        changes: Some(changed.iter().map(change).collect()),
+        ..Advance::default()
+    }
+}
+
+fn offer(opened: u64) -> Arc<Offer> {
+    Arc::new(Offer {
+        opened: at(opened),
+        keys: ["a/1".into(), "b/1".into()],
+        deadline: 9,
+    })
+}
+
+fn decided(opened: u64, outcome: u64, applied: bool) -> Decided {
+    Decided {
+        update: UPDATE,
+        opened: at(opened),
+        at: at(outcome),
+        applied,
+    }
+}
+
+fn follower(role: Role) -> Follower {
+    let scope = Scope::new([Bytes::from("a/")]).unwrap();
+    let known = SubscriberState {
+        at: at(3),
+        scope: scope.clone(),
+    };
+    Follower::new(scope, Some(known), role)
+}
+
+/// Like `offer, taken 1.6, update a/2 1.7`.
+fn words(told: Option<Vec<Message<(), Offer>>>) -> String {
+    let word = |message: &Message<(), Offer>| match message {
+        Message::Offer(_) => "offer".to_string(),
+        Message::Settled {
+            taken: Some(at), ..
+        } => format!("taken {at}"),
+        Message::Settled { .. } => "dropped".to_string(),
+        Message::Delta(delta) => {
+            let keys = delta
+                .objects
+                .iter()
+                .map(|(key, ())| String::from_utf8_lossy(key));
+            format!(
+                "update {} {}",
+                keys.collect::<Vec<_>>().join("+"),
+                delta.through
+            )
+        }
+    };
+    let told = told.map(|told| told.iter().map(word).collect::<Vec<_>>().join(", "));
+    told.unwrap_or("it lacks something".to_string())
+}
+
+#[test]
+fn who_accepted_takes_what_it_has_and_who_did_not_gets_it() {
+    for (answer, role, expected) in [
+        (Some(true), Role::Consents, "taken 1.6, update a/2 1.7"),
+        (Some(true), Role::Relay, "taken 1.6, update a/2 1.7"),
+        (Some(false), Role::Consents, "dropped, update a/1+a/2 1.7"),
+        (None, Role::Consents, "dropped, update a/1+a/2 1.7"),
+        (None, Role::Silent, "update a/1+a/2 1.7"),
+    ] {
+        let mut follower = follower(role);
+        let mut opened = step(3, 4, &[]);
+        opened.opened.push(offer(4));
+        let offered = words(follower.follow(&opened));
+        let is_offered = role != Role::Silent;
+        assert_eq!(offered, if is_offered { "offer" } else { "" });
+        assert_eq!(follower.is_offered((UPDATE, at(4))), is_offered);
+        // One that was opened before under the same id is another one.
+        follower.on_answer((UPDATE, at(2)), true);
+        if let Some(accepted) = answer {
+            follower.on_answer((UPDATE, at(4)), accepted);
+        }
+        let mut outcome = step(4, 7, &[("a/1", 6, 6), ("a/2", 7, 7), ("b/1", 6, 6)]);
+        outcome.decided.push(decided(4, 6, true));
+        assert_eq!(words(follower.follow(&outcome)), expected);
+        assert_eq!(follower.at(), at(7));
+    }
+}
+
+#[test]
+fn nobody_takes_it_who_lacks_something_else_at_its_outcome() {
+    // Who is offered it and not asked may be written to meanwhile.
+    for (first, last, expected) in [
+        (5, 5, "dropped, update a/1+a/2 1.7"),
+        (5, 7, "dropped, update a/1+a/2 1.7"),
+        (7, 7, "taken 1.6, update a/2 1.7"),
+    ] {
+        let mut follower = follower(Role::Consents);
+        let mut opened = step(3, 4, &[]);
+        opened.opened.push(offer(4));
+        follower.follow(&opened);
+        follower.on_answer((UPDATE, at(4)), true);
+        let mut outcome = step(4, 7, &[("a/1", 6, 6), ("a/2", first, last)]);
+        outcome.decided.push(decided(4, 6, true));
+        assert_eq!(words(follower.follow(&outcome)), expected);
+    }
+    let mut follower = follower(Role::Consents);
+    let mut both = step(3, 7, &[("a/2", 7, 7)]);
+    both.opened.push(offer(4));
+    assert_eq!(words(follower.follow(&both)), "update a/2 1.7, offer");
+    follower.on_answer((UPDATE, at(4)), true);
+    let mut declined = step(7, 9, &[]);
+    declined.decided.push(decided(4, 9, false));
+    assert_eq!(words(follower.follow(&declined)), "dropped");
+}
+
+#[test]
+fn a_relay_hears_again_of_what_has_more_time() {
+    for (role, expected) in [(Role::Relay, "offer"), (Role::Consents, "")] {
+        let mut follower = follower(role);
+        let mut opened = step(3, 4, &[]);
+        opened.opened.push(offer(4));
+        follower.follow(&opened);
+        follower.on_answer((UPDATE, at(4)), true);
+        let again = |offer| Advance {
+            opened: vec![offer],
+            ..Advance::default()
+        };
+        assert_eq!(words(follower.follow(&again(offer(4)))), "");
+        let mut later = Offer::clone(&offer(4));
+        later.deadline += 1;
+        let told = follower.follow(&again(Arc::new(later)));
+        assert_eq!(words(told), expected);
+    }
+}
+
+#[test]
+fn who_is_brought_up_to_date_is_offered_what_is_open_there() {
+    let catch_up = |follower: &mut Follower, whole, waiting: &[u64], offers: &[Arc<Offer>]| {
+        let waiting = waiting.iter().map(|opened| (UPDATE, at(*opened)));
+        words(Some(follower.on_caught_up(
+            at(9),
+            whole,
+            waiting.collect(),
+            offers,
+        )))
+    };
+    let mut news = step(7, 8, &[]);
+    news.opened.push(offer(8));
+    // It was decided before that state, and is still among the news.
+    let mut late = follower(Role::Consents);
+    assert_eq!(catch_up(&mut late, true, &[], &[]), "");
+    assert_eq!(words(late.follow(&news)), "");
+    // It is open there, and known here only a little later.
+    let mut early = follower(Role::Consents);
+    assert_eq!(catch_up(&mut early, true, &[8], &[]), "");
+    assert_eq!(words(early.follow(&news)), "offer");
+    early.on_answer((UPDATE, at(8)), true);
+    // What was accepted stays as long as the state is not told anew.
+    assert_eq!(catch_up(&mut early, false, &[8], &[offer(8)]), "");
+    assert_eq!(
+        catch_up(&mut early, true, &[8], &[offer(8)]),
+        "dropped, offer"
+    );
+    assert_eq!(catch_up(&mut early, false, &[], &[]), "dropped");
+    let mut gap = step(9, 20, &[]);
+    gap.changes = None;
+    assert_eq!(words(early.follow(&gap)), "it lacks something");
+}
+
+#[test]
+fn the_step_of_a_relay_applies_only_to_the_state_that_it_starts_from() {
+    let differences = || {
+        Some(vec![
+            ("a/1".into(), Some((at(5), ()))),
+            ("a/2".into(), None),
+        ])
+    };
+    let from = |version| Advance::between_states(at(version), at(7), differences());
+    let follow = |advance| words(follower(Role::Silent).follow(&advance));
+    assert_eq!(follow(from(3)), "update a/1 1.7");
+    assert_eq!(follow(from(2)), "it lacks something");
+    assert_eq!(follow(from(4)), "it lacks something");
+    // A node reads its step from the log, so the step covers the positions inside it.
+    assert_eq!(follow(step(2, 7, &[("a/1", 5, 5)])), "update a/1 1.7");
+}
