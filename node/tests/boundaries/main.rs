@@ -72,10 +72,16 @@ const BANS: &[Ban] = &[
         within: &["node/protocol/src"],
         names: &["std::sync"],
         because: "the protocol has no threads and no globals; state is handed in and out",
-        except: &[(
-            "node/protocol/src/mutant.rs",
-            "the mistake that is built in on purpose is chosen once for the process, and never in a release",
-        )],
+        except: &[
+            (
+                "node/protocol/src/mutant.rs",
+                "the mistake that is built in on purpose is chosen once for the process, and never in a release",
+            ),
+            (
+                "node/protocol/src/feed",
+                "all subscribers share one immutable offer through an `Arc`; nothing is locked",
+            ),
+        ],
     },
     Ban {
         within: &["node/protocol/src"],

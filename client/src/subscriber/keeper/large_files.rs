@@ -128,6 +128,7 @@ mod tests {
     use crate::object::wire_pair;
     use crate::subscriber::cache::Cache;
     use crate::subscriber::fetching::PATIENCE;
+    use crate::subscriber::machine::Saved;
     use crate::subscriber::relaying::{Own, Relaying};
     use crate::subscriber::status::Status;
     use ring::digest::{SHA256, digest};
@@ -340,7 +341,7 @@ mod tests {
         }
         fn offered(&self, _: &Offer) {}
         fn settled(&self, _: &Settled) {}
-        fn has(&self, _: &State<Kept>, _: bool) {}
+        fn has(&self, _: &Saved<Kept>, _: bool) {}
         fn fresh(&self, _: Instant) {}
     }
 
