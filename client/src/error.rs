@@ -7,6 +7,7 @@
 use std::fmt;
 use understudy_proto::RequestId;
 use understudy_proto::failure::{Applied, Failure, Reason};
+use understudy_proto::limits::CLIENT_ID_FUTURE_MS;
 
 /// What came back from one attempt instead of an answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,7 +28,7 @@ impl AttemptError {
     /// Whether this attempt was applied, as far as the caller can know.
     pub fn applied(&self) -> Applied {
         match self {
-            AttemptError::Failure(failure) => failure.applied,
+            AttemptError::Failure(failure) => failure.attempt_applied(),
             AttemptError::NotSent(_) => Applied::No,
             AttemptError::Lost(_) => Applied::Unknown,
         }
@@ -190,6 +191,31 @@ impl Error {
         }
     }
 
+    /// The error of a request of which an earlier attempt may have run. It stays certain only if it holds for every attempt.
+    pub(crate) fn after_possible_run(self, request_id: Option<RequestId>) -> Error {
+        let last = match self {
+            Error::OutcomeUnknown { .. } | Error::Expired { .. } => return self,
+            Error::Invalid(ref failure) if failure.covers_all_attempts() => return self,
+            Error::Refused(failure) if failure.reason == Reason::ClientIdRefused => {
+                return match request_id.is_some_and(|id| was_never_valid(id, &failure)) {
+                    true => Error::Refused(failure),
+                    false => Error::Expired {
+                        request_id,
+                        failure,
+                    },
+                };
+            }
+            Error::Unavailable(last) => last,
+            Error::Invalid(failure)
+            | Error::NotFound(failure)
+            | Error::Refused(failure)
+            | Error::Forked(failure)
+            | Error::Compacted(failure)
+            | Error::Storage(failure) => AttemptError::Failure(failure),
+        };
+        Error::OutcomeUnknown { request_id, last }
+    }
+
     /// The error of a failure that certainly changed nothing and that no other server can better.
     pub(crate) fn certain(failure: Failure) -> Error {
         match failure.reason {
@@ -209,6 +235,15 @@ impl Error {
             _ => Error::Refused(failure),
         }
     }
+}
+
+/// Whether a refused client id is no UUIDv7, or dated in the future. Older nodes say `applied = no` also for an id that has expired.
+fn was_never_valid(id: RequestId, refusal: &Failure) -> bool {
+    let now_ms = refusal.metadata.get("table_time_ms");
+    let now_ms = now_ms.and_then(|text| text.parse::<u64>().ok());
+    !id.client.is_uuid_v7()
+        || now_ms
+            .is_some_and(|now_ms| id.client.unix_ms() > now_ms.saturating_add(CLIENT_ID_FUTURE_MS))
 }
 
 fn under(request_id: &Option<RequestId>) -> String {

@@ -54,6 +54,17 @@ impl Marks {
     }
 }
 
+/// The maximum number of reserved ids that are known not to have run. Beyond it the oldest count as ids that may have run.
+const RESERVED_MAX: usize = 65_536;
+
+/// The state of a reserved id under which nothing has run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reserved {
+    Unused,
+    /// Exactly one write is in progress.
+    InUse,
+}
+
 /// The request ids of one client id.
 #[derive(Clone, Debug)]
 pub struct RequestIds {
@@ -63,6 +74,8 @@ pub struct RequestIds {
     marks: Marks,
     /// Given by the caller to go on with; such a client id is never replaced behind its back.
     resumed: bool,
+    /// Numbers that the caller got in advance, and under which no finished write can have run.
+    reserved: BTreeMap<u64, Reserved>,
 }
 
 impl RequestIds {
@@ -73,6 +86,7 @@ impl RequestIds {
             next: 1,
             marks: Marks::default(),
             resumed: false,
+            reserved: BTreeMap::new(),
         }
     }
 
@@ -83,6 +97,7 @@ impl RequestIds {
             next: next.max(1),
             marks: Marks::default(),
             resumed: true,
+            reserved: BTreeMap::new(),
         }
     }
 
@@ -108,6 +123,36 @@ impl RequestIds {
         }
     }
 
+    /// Like [`RequestIds::take`], for an id that the caller passes to a write later.
+    pub fn reserve(&mut self) -> RequestId {
+        let id = self.take();
+        self.reserved.insert(id.sequence.0, Reserved::Unused);
+        if self.reserved.len() > RESERVED_MAX {
+            self.reserved.pop_first();
+        }
+        id
+    }
+
+    /// A write begins under an id that the caller chose. Returns true if no earlier write under it can have run.
+    pub fn begin_write(&mut self, id: RequestId) -> bool {
+        let number = id.sequence.0;
+        let is_unused =
+            id.client == self.client && self.reserved.remove(&number) == Some(Reserved::Unused);
+        if is_unused {
+            self.reserved.insert(number, Reserved::InUse);
+        }
+        is_unused
+    }
+
+    /// A write for which [`RequestIds::begin_write`] returned true has ended, and certainly did not run.
+    pub fn on_not_run(&mut self, id: RequestId) {
+        if id.client == self.client
+            && let Some(state) = self.reserved.get_mut(&id.sequence.0)
+        {
+            *state = Reserved::Unused;
+        }
+    }
+
     /// A number that the caller chose: later ones come after it.
     pub fn note_used(&mut self, sequence: Sequence) {
         self.next = self.next.max(sequence.0.saturating_add(1));
@@ -117,6 +162,7 @@ impl RequestIds {
     pub fn answer(&mut self, id: RequestId) {
         if id.client == self.client {
             self.marks.answer(id.sequence.0);
+            self.reserved.remove(&id.sequence.0);
         }
     }
 

@@ -72,13 +72,10 @@ impl Attempts {
             AttemptError::Failure(failure) => failure,
             AttemptError::NotSent(_) | AttemptError::Lost(_) => return None,
         };
-        if lasts(&failure) {
-            return Some(self.give_up());
-        }
         match failure.reason.advice() {
             Advice::Stop => Some(self.stop(failure)),
             Advice::TellUnknown | Advice::NewClientId => Some(self.expired(failure)),
-            Advice::Follow | Advice::TryElsewhere => None,
+            Advice::Follow | Advice::TryElsewhere => failure.ends_retries().then(|| self.give_up()),
         }
     }
 
@@ -107,12 +104,15 @@ impl Attempts {
         }
     }
 
-    /// A refusal of the request's content holds for every attempt; any other refusal says nothing about earlier ones.
     fn stop(&self, failure: Failure) -> Error {
-        match Error::certain(failure) {
-            Error::Invalid(failure) => Error::Invalid(failure),
-            _ if self.may_have_run => self.give_up(),
-            other => other,
+        self.conclude(Error::certain(failure.for_request(self.may_have_run)))
+    }
+
+    /// The error of the request, if `error` ends its attempts.
+    fn conclude(&self, error: Error) -> Error {
+        match self.may_have_run {
+            true => error.after_possible_run(self.request_id),
+            false => error,
         }
     }
 
@@ -125,15 +125,6 @@ impl Attempts {
         }
         Error::Refused(failure)
     }
-}
-
-/// A new client needs a majority of the managers, and the node has not heard of one for longer than an election takes.
-fn lasts(failure: &Failure) -> bool {
-    let said = failure
-        .metadata
-        .get("lasting")
-        .is_some_and(|said| said == "true");
-    failure.reason == Reason::NoManager && said
 }
 
 fn storage(reason: Reason) -> bool {
@@ -299,13 +290,28 @@ impl RetryPolicy {
         self.attempts.may_have_run()
     }
 
+    /// The error of the request, if something other than an attempt ends it with `error`.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn conclude(&self, error: Error) -> Error {
+        self.attempts.conclude(error)
+    }
+
+    /// Like [`RetryPolicy::conclude`], after an attempt that was not passed to [`RetryPolicy::on_error`] yet.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn conclude_after(&self, attempt: &AttemptError, error: Error) -> Error {
+        let mut attempts = self.attempts.clone();
+        attempts.note(attempt.clone());
+        attempts.conclude(error)
+    }
+
     /// Some refusals are no last word: a copy may not have heard of a new namespace yet, and a client id can be replaced while nothing
     /// ran under it, also one that the cluster ended because it was silent for a day.
     fn look_at_refusal(&mut self, error: &AttemptError) -> Option<Step> {
         let failure = error.failure()?;
         match failure.reason {
             Reason::NamespaceUnknown => {
-                self.attempts.last = Some(error.clone());
+                // Not final before the managers confirm it, but the attempt counts.
+                self.attempts.note(error.clone());
                 Some(Step::AskManagers)
             }
             Reason::ClientIdRefused | Reason::RequestExpired
@@ -326,7 +332,7 @@ impl RetryPolicy {
     /// Whether this refusal answers the only attempt that can have reached a copy. Nodes of earlier versions may pass a request on
     /// twice, and tell how the second time ended.
     fn ran_nowhere(&self, refused: &Failure) -> bool {
-        let once = !self.passed_on || refused.applied == Applied::No;
+        let once = !self.passed_on || refused.attempt_applied() == Applied::No;
         once && !self.attempts.may_have_run()
     }
 

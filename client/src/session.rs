@@ -117,8 +117,25 @@ impl Session {
 
     /// A request id to send a write under, and again after *outcome unknown*. It stays open, and the servers keep its
     /// outcome, until a write under it is answered or [`Session::forget`] is called.
+    ///
+    /// The session assumes that only its own writes use the id. Until one of them may have run, errors are certain.
     pub fn next_request_id(&self) -> RequestId {
+        self.ids().reserve()
+    }
+
+    /// A request id that the caller does not know before the write is sent.
+    pub(crate) fn take_request_id(&self) -> RequestId {
         self.ids().take()
+    }
+
+    /// A write begins under an id that the caller chose. Returns true if no earlier write under it can have run.
+    pub(crate) fn begin_write(&self, id: RequestId) -> bool {
+        self.ids().begin_write(id)
+    }
+
+    /// That write ended, and certainly did not run.
+    pub(crate) fn on_not_run(&self, id: RequestId) {
+        self.ids().on_not_run(id);
     }
 
     /// The caller will never ask for this request again: the servers may forget its outcome.

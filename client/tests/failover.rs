@@ -233,6 +233,62 @@ async fn a_change_of_the_route_ends_the_wait_of_a_request() {
 }
 
 #[tokio::test]
+async fn an_error_is_certain_only_if_no_earlier_write_under_the_id_can_have_run() {
+    let server = Fake::start().await;
+    server.route(route(1, &[1], &[&server], &[]));
+    let client = connect(&server, quick()).await;
+    let shop = client.namespace("shop");
+    let class = async |id, failure: Failure| {
+        server.on_execute(move |_| Reply::Fail(failure.clone()));
+        let written = shop.put("a", "1").request_id(id).await;
+        written.expect_err("refused").class()
+    };
+    let no = |reason| Failure::no(reason, "x");
+
+    // This session made the id, and knows every write under it.
+    let own = client.session().next_request_id();
+    assert_eq!(
+        class(own, no(Reason::PermissionDenied)).await,
+        Class::Refused
+    );
+    assert_eq!(
+        class(own, no(Reason::PermissionDenied)).await,
+        Class::Refused
+    );
+    server.on_execute(|_| Reply::Answer(applied(1)));
+    shop.put("a", "1").request_id(own).await.expect("written");
+
+    let foreign = client.new_session().next_request_id();
+    let table_time = |ms: u64| no(Reason::ClientIdRefused).with("table_time_ms", ms.to_string());
+    for id in [own, foreign] {
+        for failure in [
+            no(Reason::PermissionDenied),
+            no(Reason::Unauthenticated),
+            no(Reason::NoManager).with("lasting", "true"),
+            no(Reason::TooLarge).for_this_attempt(false),
+            // An older node refuses an expired id like this.
+            table_time(id.client.unix_ms() + 1),
+        ] {
+            assert_eq!(
+                class(id, failure.clone()).await,
+                Class::Unknown,
+                "{failure}"
+            );
+        }
+        assert_eq!(class(id, no(Reason::RequestIdReused)).await, Class::Invalid);
+        assert_eq!(class(id, table_time(1)).await, Class::Refused);
+    }
+
+    // The write fails before its first attempt, because no route can be loaded in time.
+    let unrouted = client.namespace("other").put("a", "1").request_id(foreign);
+    let error = unrouted
+        .deadline(Duration::ZERO)
+        .await
+        .expect_err("no time");
+    assert_eq!(error.request_id(), Some(foreign), "{error}");
+}
+
+#[tokio::test]
 async fn invalid_is_told_at_once_and_never_sent_twice() {
     for settings in both_ways(quick()) {
         let server = Fake::start().await;

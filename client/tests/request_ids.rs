@@ -71,3 +71,22 @@ fn a_resumed_client_id_goes_on_and_claims_nothing_about_the_past() {
     assert_eq!(ids.answered_upto(), 0);
     assert!(ids.resumed());
 }
+
+#[test]
+fn a_reserved_id_counts_as_unused_until_a_write_may_have_run() {
+    let mut ids = RequestIds::new(ClientId(7));
+    let id = ids.reserve();
+    assert!(ids.begin_write(id));
+    ids.on_not_run(id);
+    assert!(ids.begin_write(id));
+    // A second write overlaps the first, and may run although the first does not.
+    assert!(!ids.begin_write(id));
+    ids.on_not_run(id);
+    assert!(!ids.begin_write(id));
+
+    let id = ids.reserve();
+    let client = ClientId(8);
+    assert!(!ids.begin_write(RequestId { client, ..id }));
+    ids.answer(id);
+    assert!(!ids.begin_write(id));
+}

@@ -272,6 +272,46 @@ fn once_an_attempt_may_have_run_the_end_is_unknown_and_bears_the_id() {
 }
 
 #[test]
+fn a_refusal_that_depends_on_state_is_certain_only_for_the_first_attempt() {
+    for doubt in [false, true] {
+        let refused = Failure::no(Reason::TooLarge, "too many objects").for_this_attempt(doubt);
+        for (earlier, class) in [
+            (no(Reason::NoLease), Class::Invalid),
+            (lost(), Class::Unknown),
+        ] {
+            let (mut policy, mut route) = (write(), route());
+            policy.start(&route.shards[0]);
+            meet(&mut policy, &mut route, 1, earlier);
+            match meet(
+                &mut policy,
+                &mut route,
+                2,
+                AttemptError::Failure(refused.clone()),
+            ) {
+                Step::Stop(error) => assert_eq!(error.class(), class),
+                step => panic!("{step:?}"),
+            }
+        }
+    }
+}
+
+#[test]
+fn unknown_from_a_server_is_never_reported_as_no() {
+    for reason in Reason::ALL {
+        let (mut policy, shard) = (write(), shard());
+        policy.start(&shard);
+        let error = AttemptError::Failure(Failure::unknown(*reason, "forwarded twice"));
+        let error = match policy.on_error(NodeId(1), error, &shard, LEFT, JITTER) {
+            // The only attempt was refused because of its id.
+            Step::NewClientId { .. } => continue,
+            Step::Stop(error) => error,
+            _ => policy.give_up(),
+        };
+        assert_eq!(error.applied(), Applied::Unknown, "{reason}");
+    }
+}
+
+#[test]
 fn a_failure_that_says_unknown_counts_like_a_lost_answer() {
     let (mut policy, shard) = (write(), shard());
     policy.start(&shard);

@@ -13,7 +13,7 @@ pub const ERROR_DOMAIN: &str = "understudy";
 /// Whether a failed request was applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
 pub enum Applied {
-    /// Certainly not, and it will not be.
+    /// Certainly not, and it will not be. From a server this describes one attempt, unless [`Failure::covers_all_attempts`].
     No,
     /// It may have been, or may yet be. Ask again under the same request id.
     Unknown,

@@ -22,7 +22,7 @@ ATTEMPT_SECONDS = 2.0
 # A request with all its attempts. Longer than a failover takes.
 DEADLINE_SECONDS = 30.0
 PAUSE_SECONDS = 0.05
-# Another server cannot do better with these; the request changed nothing.
+# Another server cannot do better with these.
 FINAL = {
     grpc.StatusCode.INVALID_ARGUMENT,
     grpc.StatusCode.NOT_FOUND,
@@ -43,11 +43,17 @@ class Refused(Exception):
 
 
 class OutcomeUnknown(Exception):
-    """Time ran out after an attempt that may have run. The same request id settles it later."""
+    """An attempt may have run, and no later one returned the outcome. The same request id settles it later."""
 
 
 class Unavailable(Exception):
-    """Time ran out, and no attempt ran."""
+    """Time ran out, and no attempt of this call ran."""
+
+
+def covers_all_attempts(info):
+    """Whether an error proves that no attempt of the request ran. Any other `applied` = `no` describes one attempt."""
+    about_request = {"FIELD_INVALID", "TOO_LARGE", "CROSS_SHARD", "REQUEST_ID_REUSED"}
+    return info is not None and info.reason in about_request and info.metadata["applied"] == "no" and "attempt" not in info.metadata
 
 
 def uuid7():
@@ -113,10 +119,12 @@ class Cluster:
                 return stub(question, timeout=ATTEMPT_SECONDS)
             except grpc.RpcError as error:
                 info = self.error_info(error)
-                if error.code() in FINAL:
-                    raise Refused(error, info) from None
                 # Without our ErrorInfo nobody knows whether the request ran.
                 may_have_run |= info is None or info.metadata["applied"] != "no"
+                if error.code() in FINAL:
+                    if may_have_run and "request_id" in request and not covers_all_attempts(info):
+                        raise OutcomeUnknown(str(error)) from None
+                    raise Refused(error, info) from None
                 last = error
                 self.first += 1
                 time.sleep(PAUSE_SECONDS)

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use std::future::{Future, IntoFuture};
 use std::pin::Pin;
 use std::time::Duration;
-use understudy_proto::failure::{Failure, Reason};
+use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_proto::shard_of_key::shard_of_prefix;
 use understudy_proto::v1::{self, op, precondition, stream_answer, stream_item};
 use understudy_proto::{LogPosition, RequestId, limits};
@@ -295,6 +295,9 @@ impl Write {
 
     /// Send under this id: one of [`Session::next_request_id`], or that of a write whose outcome is unknown. The content
     /// must be the same.
+    ///
+    /// An earlier write under the id may have run, also in another process. So an error has the class `Unknown`, unless it holds for every
+    /// attempt, or this session made the id and knows that nothing ran under it.
     pub fn request_id(mut self, id: RequestId) -> Write {
         self.request_id = Some(id);
         self
@@ -309,6 +312,23 @@ impl Write {
 
     /// Sends it.
     pub async fn send(self) -> Result<Written, Error> {
+        let Some(id) = self.request_id else {
+            return self.send_attempts().await;
+        };
+        let session = self.namespace.session().clone();
+        let is_first = session.begin_write(id);
+        match self.send_attempts().await {
+            Err(error) if !is_first => Err(error.after_possible_run(Some(id))),
+            Err(error) if error.applied() == Applied::No => {
+                session.on_not_run(id);
+                Err(error)
+            }
+            answer => answer,
+        }
+    }
+
+    /// An error describes only the attempts of this call.
+    async fn send_attempts(self) -> Result<Written, Error> {
         let Write {
             namespace,
             ops,
@@ -434,7 +454,7 @@ impl<'a> OpenRequest<'a> {
         }
         OpenRequest {
             session,
-            id: chosen.unwrap_or_else(|| session.next_request_id()),
+            id: chosen.unwrap_or_else(|| session.take_request_id()),
             own: chosen.is_none(),
         }
     }

@@ -62,8 +62,8 @@ impl Destination<'_> {
                 Step::AskManagers => {
                     // Apart, as the next: what is rarely needed is no part of each request's future.
                     let answer = Box::pin(self.cache.refresh(self.deadline)).await;
-                    let route = self.route()?;
-                    let shard = self.shard(&route)?;
+                    let route = self.route().map_err(|error| policy.conclude(error))?;
+                    let shard = self.shard(&route).map_err(|error| policy.conclude(error))?;
                     policy.on_managers(answer, shard, self.left(), rand::random())
                 }
                 Step::Wait(pause) => {
@@ -83,8 +83,9 @@ impl Destination<'_> {
     }
 
     fn start(&self, policy: &mut RetryPolicy) -> Result<Step, Error> {
-        let route = self.route()?;
-        Ok(policy.start(self.shard(&route)?))
+        let route = self.route().map_err(|error| policy.conclude(error))?;
+        let shard = self.shard(&route).map_err(|error| policy.conclude(error))?;
+        Ok(policy.start(shard))
     }
 
     async fn ask<R: ShardRequest>(
@@ -150,8 +151,9 @@ impl Destination<'_> {
         if let Some(redirect) = error.failure().and_then(Redirect::of) {
             self.cache.redirect(self.index, &redirect);
         }
-        let route = self.route()?;
-        let shard = self.shard(&route)?;
+        let ended = |ended| policy.conclude_after(&error, ended);
+        let route = self.route().map_err(ended)?;
+        let shard = self.shard(&route).map_err(ended)?;
         Ok(policy.on_error(from, error, shard, self.left(), rand::random()))
     }
 

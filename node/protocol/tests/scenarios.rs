@@ -145,6 +145,9 @@ stories! {
     an_orphan_of_a_forgotten_client_may_have_run
     an_orphan_that_read_what_changed_is_a_conflict
     an_orphan_that_the_client_repeated
+    an_acknowledged_prefix_deletion_survives_an_attempt_with_the_same_count
+    computed_attempts_are_compared_by_their_effects
+    a_refusal_is_unknown_while_a_cut_off_attempt_may_exist
     an_attempt_that_failed_comes_back_before_one_that_ran
     an_orphan_whose_object_changed_is_a_conflict
     an_undo_survives_a_crash

@@ -2,6 +2,7 @@
 
 mod access;
 mod consent;
+mod earlier_attempts;
 mod etcd;
 mod managers;
 mod nodes;

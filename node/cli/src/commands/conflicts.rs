@@ -247,8 +247,13 @@ async fn decide(context: &Context, resolve: Resolve) -> CommandResult {
     let conflict = find(context, id).await;
     // A decision that was taken under this id is told again, though its conflict is gone. While that is there the servers tell.
     let gone = matches!(&conflict, Err(error) if error.exit == Exit::NotFound);
+    let unsent = |error: CommandError| match error.exit {
+        Exit::NotFound => error,
+        _ => error.before_write(resolve.write.request_id),
+    };
+    let conflict = conflict.map_err(unsent);
     if let Some(request) = resolve.write.request_id.filter(|_| gone)
-        && let Some(written) = taken(context, id, request).await?
+        && let Some(written) = taken(context, id, request).await.map_err(unsent)?
     {
         return told(context.output, &written);
     }

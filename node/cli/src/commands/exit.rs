@@ -6,7 +6,7 @@
 use std::fmt;
 use std::io;
 use understudy_client::proto::failure::{Failure, Reason};
-use understudy_client::{Class, Error};
+use understudy_client::{Class, Error, RequestId};
 
 /// The exit statuses of every client verb; docs/cli.md is their contract.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,6 +116,20 @@ impl CommandError {
             ),
         }
     }
+
+    /// For the failure of a step that prepares a write. With `--request-id`, an earlier command may already have made that write.
+    pub fn before_write(self, request_id: Option<RequestId>) -> CommandError {
+        let Some(id) = request_id.filter(|_| self.exit != Exit::Usage) else {
+            return self;
+        };
+        let why = self.why.trim_end_matches("; nothing was changed");
+        CommandError::new(
+            Exit::Unknown,
+            format!("request {id} was not sent now, but may have run earlier"),
+            format!("{}: {why}", self.what),
+            format!("fix the cause, and repeat the same command with --request-id {id}"),
+        )
+    }
 }
 
 fn why(error: &Error) -> String {
@@ -178,6 +192,10 @@ fn settle(error: &Error) -> String {
                 "read the objects, or run `understudy request {id}`. Nothing runs under this id any more"
             )
         }
+        Some(id) if error.failure().is_some_and(Failure::ends_retries) => format!(
+            "the last attempt was refused, but an earlier one may have run. Fix the cause, and repeat the same command with \
+             --request-id {id}; it runs at most once"
+        ),
         Some(id) => format!("repeat the same command with --request-id {id}; it runs at most once"),
         None => "look whether it happened before you repeat it".to_string(),
     }
@@ -258,6 +276,25 @@ mod tests {
         let text = command_error.to_string();
         assert_eq!(text.lines().count(), 3);
         assert!(text.contains(&format!("--request-id {id}")), "{text}");
+    }
+
+    #[test]
+    fn a_failure_before_a_write_with_a_given_id_leaves_its_outcome_unknown() {
+        let id = RequestId {
+            client: ClientId(7),
+            sequence: Sequence(3),
+        };
+        let denied = Error::Refused(Failure::no(Reason::PermissionDenied, "x"));
+        let exit = |id| {
+            CommandError::of("the import", &denied)
+                .before_write(id)
+                .exit
+        };
+        assert_eq!((exit(None), exit(Some(id))), (Exit::Failed, Exit::Unknown));
+        let text = CommandError::of("the import", &denied)
+            .before_write(Some(id))
+            .to_string();
+        assert!(!text.contains("nothing was changed"), "{text}");
     }
 
     #[test]

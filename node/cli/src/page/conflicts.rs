@@ -260,7 +260,9 @@ fn orphans(namespace: &InNamespace) -> Html {
 pub(super) fn why(reason: &str) -> &str {
     match reason {
         "object-changed" => "others changed the same objects since",
-        "outcome-conflict" => "the client repeated it after the failover, with another result",
+        "outcome-conflict" => {
+            "the client repeated it after the failover, with another result or effect"
+        }
         "may-have-run" => "it may have been repeated, and the outcome is forgotten",
         "cannot-be-told" => "it is no longer known whether somebody changed the objects",
         "by-policy" => "the namespace wants a person to decide",

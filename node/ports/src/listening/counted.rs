@@ -68,7 +68,10 @@ impl Counted {
         request: Request<Body>,
         is_grpc: bool,
     ) -> BoxFuture<Response<Answer>, Infallible> {
-        let refuse = |failure: Failure| refused(refusal(is_grpc, failure));
+        let refuse = |failure: Failure| match !is_grpc && has_request_id(request.uri().query()) {
+            true => refused(refusal(is_grpc, failure.for_callers_id())),
+            false => refused(refusal(is_grpc, failure)),
+        };
         let caller = request.extensions().get::<Caller>();
         let path = request.uri().path();
         let who = match self.guard.enter(caller, request.headers(), path) {
@@ -140,6 +143,11 @@ fn refusal(is_grpc: bool, failure: Failure) -> Response<Body> {
         true => Status::from(failure).into_http(),
         false => told(status_of(&failure), &failure),
     }
+}
+
+/// Whether the caller of an HTTP write chose its request id, so that an earlier attempt may have run.
+fn has_request_id(query: Option<&str>) -> bool {
+    query.is_some_and(|query| query.split('&').any(|it| it.starts_with("request_id=")))
 }
 
 fn is_grpc(headers: &HeaderMap) -> bool {

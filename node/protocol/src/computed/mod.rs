@@ -14,6 +14,8 @@
 //! - **What it saw is still true** when it is recorded, because one thread does both. A key that the function looked at and does not write
 //!   becomes a condition in the record, up to 1,000 of them. So after a failover that cut the record off, it is applied again only if these
 //!   keys are unchanged. Of a range only what it writes counts.
+//! - **Two attempts can differ**, although they return the same result. If a failover cut off one and the client repeated it, reconciliation
+//!   compares their operations (`shard/primary/same_effect.rs`).
 //! - **If nothing changes**, there is an answer, but perhaps no record. The answer depends on all earlier records. So it waits until these
 //!   are durable, in an in_sync namespace until all in-sync copies have them, and it needs the lease. A record is left out only for a first
 //!   attempt whose answer nobody accepts once another attempt was sent. Every other attempt makes a record. Otherwise an earlier attempt

@@ -1,7 +1,8 @@
 //! I7 (lazy): an acknowledged write is in the primary's log, an orphan log, a conflict, or on a listed store of an open cut.
 //!
-//! It need not stand under the log position with which it was answered: what counts is its request id with the outcome that was told,
-//! or a conflict that has it. A store that is lost stays in the shadow: it counts as a place only while an open cut lists it.
+//! It need not stand under the log position with which it was answered: what counts is its request id with the same outcome and the same
+//! operations, or a conflict that has it. The operations matter because two attempts of a computed request can differ in nothing else.
+//! A store that is lost stays in the shadow: it counts as a place only while an open cut lists it.
 //! `i7_secondaries.rs` checks that whoever may be promoted has what is kept nowhere else.
 //! An acknowledged write of an in_sync shard has one place, the primary's log (I6), but for what a forced promotion passed
 //! over: that may be in all of these.
@@ -29,7 +30,9 @@
 use super::{Branches, Checked, CopyShadow, Row, Violation};
 use crate::dedup::DedupEntry;
 use crate::outcome::Outcome;
+use crate::record::conflict::{Conflict, is_reserved};
 use crate::record::{Body, Record};
+use crate::request::Op;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{CopyId, LogPosition, NodeId, ProcessId, RequestId, ShardId, StoreId};
 
@@ -57,27 +60,85 @@ pub(super) struct AcknowledgedOutcome<'a> {
     pub id: RequestId,
     pub fingerprint: u64,
     pub outcome: &'a Outcome,
+    /// The operations of the attempt that had this outcome.
+    ops: &'a [Op],
+}
+
+/// The operations of the attempt whose outcome is in the dedup entry of that record.
+fn ops_at(pair: LogPosition, shard: ShardId, branches: &Branches) -> &[Op] {
+    match branches.get(shard, pair).map(|known| &known.record.body) {
+        Some(Body::Request(body)) => &body.ops,
+        Some(Body::Conflict(body)) => match &body.replaced {
+            Some(replaced) => ops_at(replaced.pair, shard, branches),
+            None => ops_of_conflict(&body.conflict, pair, shard, branches),
+        },
+        _ => &[],
+    }
+}
+
+/// A salvaged conflict has only some of the operations. The tree still has the record that was lost.
+fn ops_of_conflict<'a>(
+    conflict: &'a Conflict,
+    logged_at: LogPosition,
+    shard: ShardId,
+    branches: &'a Branches,
+) -> &'a [Op] {
+    match conflict.lacks_its_record() && conflict.cut_off.pair < logged_at {
+        true => ops_at(conflict.cut_off.pair, shard, branches),
+        false => &conflict.request().ops,
+    }
 }
 
 impl<'a> AcknowledgedOutcome<'a> {
     /// What the record says; of a conflict, the side that was cut off.
-    pub fn by(record: &'a Record) -> Option<AcknowledgedOutcome<'a>> {
-        let body = match &record.body {
-            Body::Request(body) => &**body,
-            Body::Conflict(body) => body.conflict.request(),
+    pub fn by(
+        record: &'a Record,
+        shard: ShardId,
+        branches: &'a Branches,
+    ) -> Option<AcknowledgedOutcome<'a>> {
+        let (body, ops) = match &record.body {
+            Body::Request(body) => (&**body, &body.ops[..]),
+            Body::Conflict(body) => (
+                body.conflict.request(),
+                ops_of_conflict(&body.conflict, record.pair, shard, branches),
+            ),
             Body::EpochStart | Body::Expiry(_) => return None,
         };
         Some(AcknowledgedOutcome {
             id: body.id,
             fingerprint: body.fingerprint,
             outcome: &body.outcome,
+            ops,
         })
     }
 
-    fn is(&self, other: &AcknowledgedOutcome<'_>) -> bool {
+    fn of_entry(
+        id: RequestId,
+        entry: &'a DedupEntry,
+        shard: ShardId,
+        branches: &'a Branches,
+    ) -> AcknowledgedOutcome<'a> {
+        AcknowledgedOutcome {
+            id,
+            fingerprint: entry.fingerprint,
+            outcome: &entry.outcome,
+            ops: ops_at(entry.pair, shard, branches),
+        }
+    }
+
+    /// The operations that changed objects of clients.
+    fn effect(&self) -> impl Iterator<Item = &Op> {
+        let applied = matches!(self.outcome, Outcome::Applied(_));
+        let ops = self.ops.iter();
+        ops.filter(move |op| applied && !is_reserved(op.key()) && !matches!(op, Op::Get { .. }))
+    }
+
+    /// Whether nothing is lost if only `other` is kept.
+    fn is_kept_by(&self, other: &AcknowledgedOutcome<'_>) -> bool {
         self.id == other.id
             && self.fingerprint == other.fingerprint
             && self.outcome.is_same_as(other.outcome)
+            && (self.effect().next().is_none() || self.effect().eq(other.effect()))
     }
 
     /// Whether the copy's log has it, logged or recorded again at any position; or says that the record there was lost.
@@ -95,18 +156,14 @@ impl<'a> AcknowledgedOutcome<'a> {
 
     /// Whether a log whose dedup entry for the request is this one has it: as what took effect, or as a conflict.
     pub fn is_in(&self, entry: &DedupEntry, shard: ShardId, branches: &Branches) -> bool {
-        let stands = AcknowledgedOutcome {
-            id: self.id,
-            fingerprint: entry.fingerprint,
-            outcome: &entry.outcome,
-        };
+        let stands = AcknowledgedOutcome::of_entry(self.id, entry, shard, branches);
         let cut_off = |pair: &LogPosition| {
             let record = branches.get(shard, *pair).map(|known| &known.record);
             record
-                .and_then(AcknowledgedOutcome::by)
-                .is_some_and(|told| told.is(self))
+                .and_then(|record| AcknowledgedOutcome::by(record, shard, branches))
+                .is_some_and(|told| self.is_kept_by(&told))
         };
-        stands.is(self) || entry.conflicts.iter().any(cut_off)
+        self.is_kept_by(&stands) || entry.conflicts.iter().any(cut_off)
     }
 
     /// Whether one of the copy's orphans has it.
@@ -171,11 +228,9 @@ impl Acknowledged {
         let record = branches.get(shard, pair).map(|known| &known.record);
         // What was told with a conflict's log position is what its entry says.
         let entry = record.and_then(Record::dedup).map(|(_, entry)| entry);
-        let told = entry.as_ref().map(|entry| AcknowledgedOutcome {
-            id,
-            fingerprint: entry.fingerprint,
-            outcome: &entry.outcome,
-        });
+        let told = entry
+            .as_ref()
+            .map(|entry| AcknowledgedOutcome::of_entry(id, entry, shard, branches));
         let in_log = |shadow: &CopyShadow| {
             let has = |told: &AcknowledgedOutcome| told.is_in_log(pair, shadow, shard, branches);
             shadow.holds(pair) || told.as_ref().is_some_and(has)

@@ -17,6 +17,7 @@ mod i6_committed;
 mod i7_acknowledged;
 mod i7_secondaries;
 mod i8_once;
+mod i8_refusals;
 mod i9_session;
 
 mod branches;
@@ -39,6 +40,7 @@ use crate::store::{Batch, StoreChange, Stored};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use understudy_proto::failure::Failure;
 use understudy_proto::scope::Scope;
 use understudy_proto::{CopyId, Epoch, LogPosition, ProcessId, RequestId, ShardId, SubscriberId};
 
@@ -104,6 +106,7 @@ pub struct Invariants {
     acknowledgements: i9_session::Acknowledgements,
     reconciled: reconciled::Reconciled,
     never: i8_once::NeverRun,
+    attempts: i8_refusals::OpenAttempts,
     consents: i10_consent::Consents,
     deltas: usize,
     /// Shards whose namespace was deleted.
@@ -124,11 +127,15 @@ impl Invariants {
                 self.committed.undo_is_formed(copy, batch.shard);
             }
             if let StoreChange::AppendRecord { record, .. } = change {
+                let is_new = self.branches.get(batch.shard, record.pair).is_none();
                 i3_versions::pair_is_used_once(&mut self.branches, batch.shard, copy, record)?;
                 self.never
                     .holds(copy, batch.shard, record.pair, &self.branches)?;
                 if let Some(known) = self.branches.get(batch.shard, record.pair) {
                     self.consents.formed(batch.shard, &known.record)?;
+                    if is_new {
+                        self.attempts.on_formed(copy, batch.shard, &known.record)?;
+                    }
                 }
             }
         }
@@ -273,6 +280,26 @@ impl Invariants {
         }
         self.acknowledged
             .one_is_kept(shard, answer.pair, row, &self.copies, &self.branches)
+    }
+
+    /// The copy received an attempt of a write. Not for updates with consent, which each new primary may complete again.
+    pub fn on_attempt(&mut self, copy: CopyId, shard: ShardId, request: &Request) {
+        self.attempts.on_received(copy, shard, request);
+    }
+
+    /// The copy, or its node, responded to an attempt of a write with an error.
+    pub fn on_failure(
+        &mut self,
+        copy: CopyId,
+        shard: ShardId,
+        request: &Request,
+        failure: &Failure,
+    ) -> Checked {
+        self.attempts.on_refused(copy, shard, request, failure)?;
+        let Some(row) = self.rows.get(&shard) else {
+            return Ok(());
+        };
+        i8_refusals::final_no_is_true(shard, request, failure, row, &self.copies, &self.branches)
     }
 
     /// An answer names copies that have the write; `secondaries`: of the row that the primary knows.

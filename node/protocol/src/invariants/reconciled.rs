@@ -70,8 +70,8 @@ impl Reconciled {
         copies: &CopyShadows,
     ) -> Checked {
         let record = branches.get(shard, orphan).map(|known| &known.record);
-        let Some((told, record)) =
-            record.and_then(|record| Some((AcknowledgedOutcome::by(record)?, record)))
+        let Some((told, record)) = record
+            .and_then(|record| Some((AcknowledgedOutcome::by(record, shard, branches)?, record)))
         else {
             return Ok(());
         };

@@ -516,6 +516,13 @@ impl World {
                     "  n{node} {verb} {name}: {}",
                     trace::answer(&answer)
                 ));
+                if let (Err(failure), Some(request)) = (&answer, &request)
+                    && !understudy_protocol::fence::is_fence(request)
+                {
+                    let copy = self.machine(node)?.copy();
+                    let refused = self.invariants.on_failure(copy, SHARD, request, failure);
+                    self.check(refused);
+                }
                 if let (Ok(answer), Some(request)) = (&answer, request) {
                     self.check_served(node)?;
                     let process = self.machine(node)?.process();

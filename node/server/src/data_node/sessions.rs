@@ -19,6 +19,8 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::REGISTRATIONS_MAX;
 use understudy_proto::{ClientId, RequestId, Sequence};
 use understudy_protocol::control::NodeControl;
+use understudy_protocol::shard::effect::ClientSession;
+use understudy_protocol::shard::forwarding::after_registration;
 use understudy_protocol::tables::{Session, SessionState};
 use understudy_protocol::time::{Duration as Length, Instant};
 
@@ -94,15 +96,17 @@ impl Sessions {
         }
         let asking = self.asking.lock().get(&client).cloned();
         let asking = asking.unwrap_or_else(|| self.register(client, who.owner()));
-        match tokio::time::timeout(HOLD, asking).await {
-            Ok(Ok(session)) => who.check_session(session.owner.as_deref()),
-            Ok(Err(failure)) if !is_about_who_leads(failure.reason) => Err(failure),
-            Ok(Err(failure)) => Err(self.no_leader().unwrap_or(failure)),
-            Err(_) => Err(self.no_leader().unwrap_or_else(|| {
+        let failure = match tokio::time::timeout(HOLD, asking).await {
+            Ok(Ok(session)) => return who.check_session(session.owner.as_deref()),
+            Ok(Err(failure)) if !is_about_who_leads(failure.reason) => failure,
+            Ok(Err(failure)) => self.no_leader().unwrap_or(failure),
+            Err(_) => self.no_leader().unwrap_or_else(|| {
                 let why = "the managers have not registered this new client yet; ask again";
                 Failure::no(Reason::NoManager, why)
-            })),
-        }
+            }),
+        };
+        let has_ended = self.directory.read().client_session(client) == ClientSession::Ended;
+        Err(after_registration(failure, has_ended))
     }
 
     /// Nothing ran, and waiting is of no use, which `lasting` tells the client: an election would be over by now. `None`: one may be
@@ -145,11 +149,7 @@ impl Sessions {
                 Ok(NodeResponse::Exit(_)) => {
                     Err(Failure::no(Reason::Internal, "an answer of another kind"))
                 }
-                // The write itself was not begun.
-                Err(failure) => Err(Failure {
-                    applied: understudy_proto::failure::Applied::No,
-                    ..failure
-                }),
+                Err(failure) => Err(failure),
             }
         };
         let asked = asked.boxed().shared();

@@ -66,7 +66,7 @@ pub async fn run(args: Args) -> CommandResult {
     namespace
         .route()
         .await
-        .map_err(|error| CommandError::of("the import", &error))?;
+        .map_err(|error| CommandError::of("the import", &error).before_write(args.request_id))?;
     let options = LoadOptions {
         parallel: usize::from(args.parallel),
         first: args.request_id,

@@ -90,7 +90,8 @@ pub async fn run(args: Args) -> CommandResult {
         return Err(CommandError::usage(what, todo));
     }
     let context = args.client.connect().await?;
-    let there = published(&context.namespace(), &prefix, &files).await?;
+    let there = published(&context.namespace(), &prefix, &files).await;
+    let there = there.map_err(|error| error.before_write(args.write.request_id))?;
     let (mut differences, same) = compare(files, &there);
     divide(&mut differences)?;
     if args.dry_run {
@@ -145,7 +146,8 @@ impl Args {
             let mut progress = Progress::new();
             for each in differences.iter().filter(|each| each.ahead) {
                 if let Some(found) = &each.file {
-                    sent.push(ahead::send(&namespace, found, &mut progress).await?);
+                    let file = ahead::send(&namespace, found, &mut progress).await;
+                    sent.push(file.map_err(|error| error.before_write(self.write.request_id))?);
                 }
             }
             drop(progress);

@@ -44,6 +44,7 @@ mod reconcile;
 mod replication;
 mod requests;
 mod row;
+mod same_effect;
 mod scrub;
 mod sent_chunk;
 mod tracker;

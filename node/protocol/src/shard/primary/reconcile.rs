@@ -6,7 +6,7 @@
 //! | question | if yes |
 //! |---|---|
 //! | Is the record in the primary's log? | nothing to do |
-//! | Is there a dedup entry under its id, with the same content and outcome? | nothing to do |
+//! | Is there a dedup entry under its id, with the same content, outcome and effect (`same_effect.rs`)? | nothing to do |
 //! | Is there another dedup entry under its id? | conflict, `outcome-conflict` |
 //! | Was the orphan a conflict, or discarded, before? | it is logged again as such; as `may-have-run` if the next answer is yes, for a person may have applied it here |
 //! | May the request have run here, and its dedup entry have been forgotten since? | conflict, `may-have-run` |
@@ -49,6 +49,7 @@
 use super::dedup_expiry::may_have_run;
 use super::deletions::Reached;
 use super::log::Log;
+use super::same_effect::has_same_effect;
 use crate::consent::is_open_key;
 use crate::dedup::DedupEntry;
 use crate::evaluate::Written;
@@ -298,11 +299,12 @@ impl OrphanCheck<'_> {
         let before = before.map(|body| &body.conflict);
         let known = self.local.dedup(self.context, body.id)?;
         if let Some((_, entry)) = known {
-            let same =
-                entry.fingerprint == body.fingerprint && entry.outcome.is_same_as(&body.outcome);
             // One write may come back from where it ran and from where it was recorded again.
             let mut places = body.earlier.iter().chain([&pair]);
-            if same || places.any(|place| entry.conflicts.contains(place)) {
+            let is_salvaged = before.is_some_and(Conflict::lacks_its_record);
+            if places.any(|place| entry.conflicts.contains(place))
+                || has_same_effect(body, is_salvaged, &entry, |at| self.record_at(at))?
+            {
                 return Ok(Decision::Stands(entry.pair));
             }
             let conflict = self.conflict_of(record, before, ConflictReason::OutcomeConflict)?;

@@ -78,6 +78,8 @@ fn decide(
         tracker,
     } = parts;
     let request = &write.request;
+    let is_only_attempt = is_first_attempt(request);
+    let refused = |local: &LocalCopy, failure| refusal_by_state(local, is_only_attempt, failure);
     let known = expiry.entry(local, context, request.id)?;
     if known.is_none() {
         distribution.check_readable()?;
@@ -90,7 +92,7 @@ fn decide(
             None => match may_run(local, context, expiry, &write)? {
                 Err(failure) => Err(failure),
                 Ok(()) => match work_out(local, context, log, &mut write)? {
-                    Err(failure) => Err(failure),
+                    Err(failure) => Err(refused(local, failure)),
                     Ok(Some(worked)) if leaves_no_record(&write.request) => {
                         Ok(nothing_changes(local, write.request.id, worked))
                     }
@@ -101,7 +103,7 @@ fn decide(
                                 perform_and_log(local, context, log, write, worked, out)?
                             }
                             Opening::Opened => return Ok(Ok(None)),
-                            Opening::Refused(failure) => Err(failure),
+                            Opening::Refused(failure) => Err(refused(local, failure)),
                         },
                     },
                 },
@@ -109,6 +111,20 @@ fn decide(
         },
     };
     Ok(answered.map(Some))
+}
+
+/// A refusal by a function, or of an update with consent, depends on the shard's state. This log has no earlier attempt, because there is
+/// no dedup entry and the id is above the floor. But a store that an open cut lists may have run one in another state.
+fn refusal_by_state(local: &LocalCopy, is_only_attempt: bool, failure: Failure) -> Failure {
+    if is_only_attempt || !failure.ends_retries() {
+        return failure;
+    }
+    failure.for_this_attempt(local.row().oldest_open_cut.is_some())
+}
+
+/// Whether the sender guarantees that no earlier attempt can run.
+fn is_first_attempt(request: &Request) -> bool {
+    request.call.as_ref().is_some_and(|call| call.first_attempt)
 }
 
 /// Has the function that the request names say what its operations are. `None`: it names none.
@@ -132,7 +148,7 @@ fn work_out(
 
 /// It changes nothing, and no other attempt can run after its answer was taken.
 fn leaves_no_record(request: &Request) -> bool {
-    let is_first = request.call.as_ref().is_some_and(|call| call.first_attempt);
+    let is_first = is_first_attempt(request);
     request.ops.is_empty() && is_first
 }
 
@@ -178,7 +194,12 @@ fn earlier(
             }
             false => "this request id was used before with other content",
         };
-        let failure = Failure::no(Reason::RequestIdReused, why);
+        let mut failure = Failure::no(Reason::RequestIdReused, why);
+        // This content may have run under the id on a branch that was cut off.
+        let cut = local.row().oldest_open_cut.filter(|cut| *cut < entry.pair);
+        if !is_fence(request) && (cut.is_some() || !entry.conflicts.is_empty()) {
+            failure = failure.for_this_attempt(true);
+        }
         return Ok(Err(failure.with("first_pair", entry.pair.to_string())));
     }
     let conflict = has_open_conflict(local, context, request.id, &entry)?;

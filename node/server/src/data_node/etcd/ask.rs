@@ -105,7 +105,7 @@ impl EtcdServer {
                     call = self.sessions.open(&asker.who);
                 }
                 Advice::TryElsewhere | Advice::Follow => is_first = !may_have_run,
-                _ => return Err(Unanswered::Failed(failure)),
+                _ => return Err(Unanswered::Failed(failure.for_request(!is_first))),
             }
             sleep(PAUSE).await;
         }

@@ -23,13 +23,17 @@ pub fn not_here(what: &str) -> Status {
 /// What etcd has no word for is told in ours: one line that says what to do.
 pub fn failed(failure: &Failure) -> Status {
     match failure.reason {
+        // An earlier attempt may have run. etcd's clients take every status but a timeout for a write that did not run.
+        _ if failure.applied == Applied::Unknown && failure.ends_retries() => {
+            status(refusal::TIMEOUT)
+        }
         Reason::PermissionDenied => status(refusal::PERMISSION_DENIED),
         Reason::StorageFull => status(refusal::NO_SPACE),
         Reason::Compacted => status(refusal::COMPACTED),
         Reason::NamespaceUnknown => Status::failed_precondition(format!(
             "there is no namespace '{NAMESPACE}' for etcd's clients yet: make it with `understudy etcd enable`"
         )),
-        Reason::TooLarge if failure.applied == Applied::No => Status::invalid_argument(format!(
+        Reason::TooLarge => Status::invalid_argument(format!(
             "{}: {}",
             refusal::REQUEST_TOO_LARGE.text,
             failure.message
@@ -39,5 +43,22 @@ pub fn failed(failure: &Failure) -> Status {
         Reason::NotAllowed => Status::failed_precondition(failure.message.clone()),
         Reason::Unimplemented => Status::unimplemented(failure.message.clone()),
         _ => status(refusal::TIMEOUT),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_after_an_attempt_that_may_have_run_is_a_timeout() {
+        for reason in [Reason::PermissionDenied, Reason::NamespaceUnknown] {
+            let text = |repeated| {
+                let failure = Failure::no(reason, "x").for_request(repeated);
+                failed(&failure).message().to_string()
+            };
+            assert_ne!(text(false), refusal::TIMEOUT.text);
+            assert_eq!(text(true), refusal::TIMEOUT.text);
+        }
     }
 }

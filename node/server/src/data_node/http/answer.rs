@@ -65,6 +65,15 @@ impl Refused {
         }
     }
 
+    /// Adjusts `applied` to what the gateway knows about earlier attempts. `is_callers_id`: the caller chose the request id.
+    pub fn for_request(self, is_callers_id: bool) -> Refused {
+        let failure = match is_callers_id {
+            true => self.failure.for_callers_id(),
+            false => self.failure.for_request(false),
+        };
+        Refused { failure, ..self }
+    }
+
     /// Another client id may do better.
     pub fn is_about_client(&self) -> bool {
         needs_another_id(&self.failure)

@@ -169,11 +169,12 @@ impl Services {
         asked: v1::ExecuteRequest,
     ) -> Answer {
         if let Some(id) = id {
-            return self.attempt(caller, id, asked).await;
+            let answer = self.attempt(caller, id, asked).await;
+            return answer.map_err(|refused| refused.for_request(true));
         }
         let owner = caller.owner();
         let id = self.ids.take(&owner);
-        match self.attempt(caller.clone(), id, asked.clone()).await {
+        let answer = match self.attempt(caller.clone(), id, asked.clone()).await {
             // Nothing was sent under this id before, so nothing ran. Where the request was passed on twice, the second refusal has another
             // reason.
             Err(refused) if refused.is_about_client() => {
@@ -181,7 +182,8 @@ impl Services {
                 self.attempt(caller, self.ids.take(&owner), asked).await
             }
             answer => answer,
-        }
+        };
+        answer.map_err(|refused| refused.for_request(false))
     }
 
     async fn attempt(&self, caller: Caller, id: RequestId, asked: v1::ExecuteRequest) -> Answer {

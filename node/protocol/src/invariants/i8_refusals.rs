@@ -1,0 +1,101 @@
+//! I8 for errors: `applied = no` is true. A client that believes a false `no` sends the write under a new id, and it runs twice.
+//!
+//! Two claims are checked:
+//!
+//! 1. **Any `no`**: this attempt does not run, now or later. A copy never executes a request more often than it received attempts that it
+//!    did not refuse.
+//! 2. **A `no` that ends the retries**: no earlier attempt ran either. Neither the primary nor a store that an open cut lists has the
+//!    request, or has forgotten it.
+//!
+//! # Why it holds
+//!
+//! A primary says `no` only before it forms a record; afterwards it says `unknown` (`shard/primary/answers.rs`). It ends the retries only
+//! after it has looked up the dedup entry and the client's floor, so its own log cannot have the request. While a cut is open another store
+//! may have it, and the refusal says `unknown` (`shard/primary/write.rs`). A node that cannot register a client id says `no` only if the id
+//! was never registered (`shard/forwarding.rs`).
+
+use super::i7_acknowledged::{AcknowledgedOutcome, CopyShadows};
+use super::{Branches, Checked, CopyShadow, Row, Violation};
+use crate::record::{Body, Record};
+use crate::request::Request;
+use std::collections::BTreeMap;
+use understudy_proto::failure::{Applied, Failure};
+use understudy_proto::{CopyId, LogPosition, ProcessId, RequestId, ShardId};
+
+/// For each copy, request id and fingerprint: the attempts that have neither run nor been refused.
+#[derive(Debug, Default)]
+pub(super) struct OpenAttempts(BTreeMap<(CopyId, ShardId, RequestId, u64), u64>);
+
+impl OpenAttempts {
+    pub(super) fn on_received(&mut self, copy: CopyId, shard: ShardId, request: &Request) {
+        let key = (copy, shard, request.id, request.fingerprint);
+        *self.0.entry(key).or_default() += 1;
+    }
+
+    pub(super) fn on_refused(
+        &mut self,
+        copy: CopyId,
+        shard: ShardId,
+        request: &Request,
+        failure: &Failure,
+    ) -> Checked {
+        match failure.attempt_applied() {
+            Applied::No => self.close(copy, shard, request.id, request.fingerprint),
+            Applied::Unknown => Ok(()),
+        }
+    }
+
+    /// The copy is the first one to have this record.
+    pub(super) fn on_formed(&mut self, copy: CopyId, shard: ShardId, record: &Record) -> Checked {
+        match &record.body {
+            Body::Request(body) if body.earlier.is_empty() => {
+                self.close(copy, shard, body.id, body.fingerprint)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn close(&mut self, copy: CopyId, shard: ShardId, id: RequestId, fingerprint: u64) -> Checked {
+        let Some(open) = self.0.get_mut(&(copy, shard, id, fingerprint)) else {
+            return Ok(());
+        };
+        *open = open.checked_sub(1).ok_or_else(|| {
+            let what = format!("shard {shard} at {copy}: an attempt of {id} ran, and was refused");
+            Violation::new("I8", what)
+        })?;
+        Ok(())
+    }
+}
+
+pub(super) fn final_no_is_true(
+    shard: ShardId,
+    request: &Request,
+    failure: &Failure,
+    row: &Row,
+    copies: &CopyShadows,
+    branches: &Branches,
+) -> Checked {
+    if failure.applied != Applied::No || !failure.ends_retries() {
+        return Ok(());
+    }
+    let id = request.id;
+    let is_attempt = |pair: &LogPosition| {
+        let known = branches.get(shard, *pair);
+        let attempt = known.and_then(|it| AcknowledgedOutcome::by(&it.record, shard, branches));
+        attempt.is_some_and(|it| it.id == id && it.fingerprint == request.fingerprint)
+    };
+    let has_request = |shadow: &CopyShadow| {
+        let in_log = shadow.ever(id).is_some_and(|entry| {
+            entry.fingerprint == request.fingerprint || entry.conflicts.iter().any(is_attempt)
+        });
+        in_log || shadow.orphans.iter().any(is_attempt)
+    };
+    let primary = row.primary.map(ProcessId::copy);
+    let mut stores = row.listed.iter().copied().chain(primary);
+    let Some(copy) = stores.find(|copy| copies.get(&(shard, *copy)).is_some_and(has_request))
+    else {
+        return Ok(());
+    };
+    let what = format!("shard {shard}: {id} ran at {copy}, and a retry ends with {failure}");
+    Err(Violation::new("I8", what))
+}
