@@ -132,6 +132,8 @@ mutants! {
     BelieveOldTables = "believe-old-tables";
     /// A node that passed a write on twice, and hears that its id has expired, sends it under another one.
     ExpiredMeansNotRun = "expired-means-not-run";
+    /// A node reports `applied = no` when the managers refuse a client id that has expired.
+    ForgottenIdNeverRan = "forgotten-id-never-ran";
     /// A read in an in_sync namespace sees what is not committed.
     VisibleBeforeCommit = "visible-before-commit";
     /// In an in_sync namespace every full copy may be promoted.
@@ -192,6 +194,8 @@ mutants! {
     CopyAtAnyPace = "copy-at-any-pace";
     /// An orphan that came to the same as what stands under its id counts as the same record.
     SameByOutcome = "kin-by-outcome";
+    /// A computed orphan is dropped if another attempt returned the same result, even if that attempt changed other objects.
+    CompareOnlyOutcomes = "compare-only-outcomes";
     /// A copy is compared before its disk is where the primary's page was read.
     ScrubComparesEarly = "scrub-compares-early";
     /// What was written, or deleted, after the primary was read counts as different.
@@ -281,6 +285,7 @@ impl Mutant {
         Mutant::ActWithFailedStore,
         Mutant::ForcedCutsLikeOthers,
         Mutant::LastWriterByIdOnly,
+        Mutant::CompareOnlyOutcomes,
         Mutant::AgeFromAnswer,
         Mutant::FencedRuns,
         Mutant::RetryLeavesNoRecord,

@@ -170,11 +170,11 @@ impl Client {
         let namespace = self.layout.namespace_of(shard);
         let mark = if self.marks { number - 1 } else { 0 };
         if let ([Operation::Delete { key }], []) = (ops, conditions)
-            && let Some(prefix) = prefix_to_delete(key, number)
+            && let Some((function, input)) = computed_deletion(key, number)
         {
             let call = Call {
-                function: DELETE_PREFIX.to_string(),
-                input: Bytes::copy_from_slice(prefix.as_bytes()),
+                function: function.to_string(),
+                input: input.into(),
                 first_attempt: true,
             };
             return Request::call(id, namespace, call, Sequence(mark));
@@ -185,11 +185,17 @@ impl Client {
     }
 }
 
-/// Some deletions are of all that begins so, which the primary has to find: that key, or all with its tag. `None`: it is an ordinary one.
-fn prefix_to_delete(key: &str, number: u64) -> Option<&str> {
+/// Most deletions are computed by the primary: the function and its input. They delete all keys with the key's tag, or with the key as
+/// prefix, or rename the key. Two attempts of these often return the same result for different changes. `None`: an ordinary deletion.
+fn computed_deletion(key: &str, number: u64) -> Option<(&'static str, String)> {
+    let tag = &key[..key.find('}')? + 1];
     match number % 4 {
-        0 => Some(&key[..key.find('}')? + 1]),
-        1 => Some(key),
+        0 => Some((DELETE_PREFIX, tag.to_string())),
+        1 => Some((DELETE_PREFIX, key.to_string())),
+        2 => {
+            let other = if key.ends_with('0') { 1 } else { 0 };
+            Some(("rename", format!("{key} {tag}{other}")))
+        }
         _ => None,
     }
 }

@@ -2,19 +2,22 @@
 
 use super::platform::{Leases, Platform, context};
 use super::running::Running;
+use crate::sim::env::wall_ms;
 use crate::sim::event::{CallResult, Packet, RequestStatus};
 use crate::sim::faults::Moment;
 use crate::sim::network::Endpoint;
 use understudy_proto::failure::{Applied, Failure, Reason};
-use understudy_proto::{RequestId, ShardId};
+use understudy_proto::{ClientId, RequestId, ShardId};
 use understudy_protocol::consent::Consent;
 use understudy_protocol::control::message::{Claim, HandOver};
 use understudy_protocol::fence::{fence as fence_of, is_fenced, tells_of_request};
 use understudy_protocol::record::Record;
 use understudy_protocol::request::Request;
 use understudy_protocol::shard::effect::{self, Caller, DurabilityLevel, Input, WriteAnswer};
+use understudy_protocol::shard::forwarding::after_registration;
 use understudy_protocol::shard::{Freshness, ReadAnswer, ReadLevel, Replica};
 use understudy_protocol::store::StoreError;
+use understudy_protocol::tables::Refusal;
 use understudy_protocol::time::{Duration, Instant};
 
 /// How long the copies may take to have a fence.
@@ -61,6 +64,10 @@ impl Running {
         platform: &mut Platform,
     ) {
         self.control.active(request.id.client);
+        if consent.is_none() {
+            let invariants = &mut platform.env.invariants;
+            invariants.on_attempt(self.id.copy(), shard, &request);
+        }
         let caller = self.caller(PendingCall::Client {
             endpoint: from,
             call,
@@ -68,6 +75,9 @@ impl Running {
             request: Box::new(request.clone()),
             fence: None,
         });
+        if let Some(failure) = self.refuse_forgotten(request.id.client, platform) {
+            return self.reply(caller, Err(failure), platform);
+        }
         let input = Input::Write(effect::Write {
             caller,
             request,
@@ -79,6 +89,20 @@ impl Running {
             let failure = self.not_here(shard);
             self.reply(caller, Err(failure), platform);
         }
+    }
+
+    /// A day after a client id has ended, all servers forget it. A node then tries to register the id again, and the managers refuse it as
+    /// too old. No run lasts a day, so half of the ended ids count as forgotten at once. The other half reaches the shard.
+    fn refuse_forgotten(&self, client: ClientId, platform: &Platform) -> Option<Failure> {
+        if !self.clients.ended.contains(&client) || client.0 & 1 == 0 {
+            return None;
+        }
+        let refusal = Refusal::ClientIdRefused {
+            table_time_ms: wall_ms(platform.env.now_us()),
+            future: false,
+            why: "it is dated before the registration floor".to_string(),
+        };
+        Some(after_registration(refusal.into(), true))
     }
 
     /// A read that may wait until the copy is fresh enough.
@@ -332,6 +356,11 @@ impl Running {
         else {
             return;
         };
+        if let (Err(failure), None) = (&answer, fence) {
+            let invariants = &mut platform.env.invariants;
+            let checked = invariants.on_failure(self.id.copy(), shard, &request, failure);
+            platform.env.check(checked);
+        }
         if let Err(failure) = &answer
             && failure.reason == Reason::NoLease
             && failure.applied == Applied::No

@@ -15,6 +15,11 @@ pub fn keeps_its_reason(keeps: bool) -> bool {
     keeps || Mutant::ExpiredMeansNotRun.on()
 }
 
+// in forwarding.rs: failure.for_this_attempt(`may_have_run`)
+pub fn may_have_run_before(may_have_run: bool) -> bool {
+    may_have_run && !Mutant::ForgottenIdNeverRan.on()
+}
+
 // in replica.rs: if `epoch < self.local.promised()` {
 // in replica.rs: if `message.epoch() < promised` {
 pub fn is_below_promise(is_below: bool) -> bool {

@@ -306,6 +306,11 @@ pub fn is_equivalent(is_equivalent: bool) -> bool {
     is_equivalent || Mutant::SameByOutcome.on()
 }
 
+// in same_effect.rs: if !`may_be_computed(orphan)` ||
+pub fn compares_operations(is_computed: bool) -> bool {
+    is_computed && !Mutant::CompareOnlyOutcomes.on()
+}
+
 // in reconcile.rs: if `found.is_some() == here.is_some()` {
 pub fn is_same_conflict(is_same: bool) -> bool {
     is_same || Mutant::ResolveWhatIsGone.on()
