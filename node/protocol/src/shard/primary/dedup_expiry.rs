@@ -4,6 +4,10 @@
 //! its age, and everything of a client whose session ended. A floor rises over what went: at or below it a request without
 //! an entry is refused as expired, never run. Nothing goes that was logged after the oldest open cut, or is not yet visible:
 //! what a failover cut off is judged by these entries.
+//!
+//! Between two scans of a client its entries are counted in memory. The count may be too low, which only delays an expiry. It
+//! must never be too high, because then young outcomes would be forgotten. So a request counts when its entry is logged: a refused
+//! write and a read leave no entry, and do not count.
 
 use super::client_sequences::ClientSequences;
 use crate::dedup::DedupEntry;
@@ -126,6 +130,12 @@ impl DedupExpiry {
     /// An update that waited for consent got its entry. It may have been opened by another primary, and nobody asked for it here.
     pub fn on_decided(&mut self, update: RequestId) {
         self.sequences.has_entry(update);
+        self.on_entry(update.client);
+    }
+
+    /// A request of the client was logged with a new dedup entry.
+    pub fn on_entry(&mut self, client: ClientId) {
+        self.note(client, 1, Sequence(0));
     }
 
     /// A request that is in no entry: whether it may run, or may have run and been forgotten. Notes what its client marks.
@@ -160,7 +170,7 @@ impl DedupExpiry {
             );
             return Ok(Err(failure));
         }
-        self.note(id.client, mark);
+        self.note(id.client, 0, mark);
         Ok(Ok(()))
     }
 
@@ -349,6 +359,10 @@ impl DedupExpiry {
                 (true, _) => {}
                 (false, None) => {
                     (scan.after, scan.taken) = (Sequence(0), Some(0));
+                    // Counting can take several intervals, and has included the entries that were logged meanwhile.
+                    if let Some(activity) = self.activity.get_mut(&scan.client) {
+                        activity.entries = 0;
+                    }
                     bytes = FIRST_PAGE_BYTES;
                     if *budget == 0 {
                         break false;
@@ -386,12 +400,12 @@ impl DedupExpiry {
 
     // ---- what it remembers
 
-    /// A client wrote, and said up to where it needs no answers.
-    fn note(&mut self, client: ClientId, mark: Sequence) {
+    /// Counts new entries of a client, and notes up to which number the client needs no responses.
+    fn note(&mut self, client: ClientId, entries: u32, mark: Sequence) {
         let kept = self.retention.entries;
         let enough = (kept / DUE_PART).clamp(1, DUE_MAX);
         let activity = self.activity.entry(client).or_default();
-        activity.entries += 1;
+        activity.entries += entries;
         activity.mark = activity.mark.max(mark);
         let marked = activity.mark.0 - activity.scanned_upto.0;
         let many = activity.entries >= enough.max(kept / OVER_PART);

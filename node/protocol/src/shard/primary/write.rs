@@ -100,7 +100,9 @@ fn decide(
                         Err(failure) => Err(failure),
                         Ok(()) => match distribution.open(local, context, log, &write, out)? {
                             Opening::AsUsual => {
+                                let client = write.request.id.client;
                                 perform_and_log(local, context, log, write, worked, out)?
+                                    .inspect(|_| expiry.on_entry(client))
                             }
                             Opening::Opened => return Ok(Ok(None)),
                             Opening::Refused(failure) => Err(refused(local, failure)),
