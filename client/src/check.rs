@@ -49,7 +49,7 @@ pub fn call(
 
 /// Checks the resolution of a conflict, which may have no operations.
 pub fn resolution(ops: &[v1::Op], preconditions: &[v1::Precondition]) -> Result<usize, Failure> {
-    check(ops, preconditions, 2 * limits::OPS_PER_REQUEST_MAX)
+    check(ops, preconditions, limits::RESOLUTION_OPS_MAX)
 }
 
 fn check(

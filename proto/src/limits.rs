@@ -14,18 +14,24 @@ pub const COMPONENT_NAME_BYTES_MAX: usize = 256;
 pub const COMPONENTS_PER_OBJECT_MAX: usize = 1_024;
 /// A component's value; an append beyond it is *failed*.
 pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
-/// Operations and conditions; twice as many to resolve a conflict.
+/// Operations and conditions.
 pub const OPS_PER_REQUEST_MAX: usize = 1_000;
+/// Operations and conditions of a request that resolves a conflict.
+pub const RESOLUTION_OPS_MAX: usize = 21_000;
+/// Objects that such a request names, with the conflict; *failed*.
+pub const RESOLUTION_READ_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Objects that the primary reads to run one request, such as the deletion of a prefix. It writes at most as many.
 pub const COMPUTED_OBJECTS_MAX: usize = 10_000;
 /// Keys and values of these objects.
 pub const COMPUTED_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// The operations of such a request, together with the keys that it reads and does not write.
+pub const COMPUTED_CONTENT_BYTES_MAX: usize = 5 * 1024 * 1024;
 /// The answer to such a request.
 pub const COMPUTED_ANSWER_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Keys, names and new values of a request.
 pub const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// A record of the log. The old and new values of changed objects, and the values that a request reads (at most a quarter),
-/// may fill half of it; *failed*. So an object of more than about 4 MiB can only shrink.
+/// may fill half of it; *failed*. So an object of more than about 4 MiB can be deleted or replaced, but hardly changed.
 pub const RECORD_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Keys of one read.
 pub const KEYS_PER_READ_MAX: usize = 1_000;
@@ -39,6 +45,10 @@ pub const SCAN_PAGE_BYTES_MAX: usize = 1024 * 1024;
 pub const CONFLICTS_PAGE_MAX: usize = 1_000;
 /// Objects shown with a conflict; larger ones are shown without their components.
 pub const CONFLICT_VALUES_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// A response of the service `RequestLog`, such as a conflict with both of its sides.
+pub const REQUEST_LOG_RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// A page of orphans; a larger orphan is sent alone.
+pub const ORPHANS_PAGE_BYTES_MAX: usize = 1024 * 1024;
 /// A gRPC message on the public port; `OUT_OF_RANGE`. If an answer in a stream is larger, only its request fails: a read with
 /// `TOO_LARGE`, a write with `NOT_ALLOWED`, although the write has run.
 pub const PUBLIC_MESSAGE_BYTES_MAX: usize = 5 * 1024 * 1024;
@@ -275,4 +285,30 @@ const _: () = assert!(
 const _: () = assert!(
     KEY_BYTES_MAX + VALUE_BYTES_MAX < REQUEST_BYTES_MAX,
     "a full object fits a request"
+);
+const _: () = assert!(
+    2 * COMPUTED_OBJECTS_MAX + OPS_PER_REQUEST_MAX <= RESOLUTION_OPS_MAX,
+    "a resolution can repeat every operation of a request, with a condition for each object that the request wrote or tested"
+);
+const _: () = assert!(
+    REQUEST_BYTES_MAX + 48 * RESOLUTION_OPS_MAX < PUBLIC_MESSAGE_BYTES_MAX,
+    "a full resolution fits a public message, with the framing of its operations"
+);
+const _: () = assert!(
+    2 * RECORD_BYTES_MAX <= RESOLUTION_READ_BYTES_MAX,
+    "a resolution can read its conflict, and all objects that one record can change"
+);
+const _: () = assert!(
+    3 * RECORD_BYTES_MAX + CONFLICT_VALUES_BYTES_MAX < REQUEST_LOG_RESPONSE_BYTES_MAX,
+    "a conflict fits a response, although the response repeats its keys and new values"
+);
+const _: () = assert!(
+    SCAN_PAGE_BYTES_MAX < REQUEST_BYTES_MAX,
+    "one request can delete the keys of a page of a scan"
+);
+const _: () = assert!(
+    COPY_CHUNK_BYTES_MAX + RECORD_BYTES_MAX < INTERNAL_MESSAGE_BYTES_MAX
+        && SUBMIT_BYTES_MAX + RECORD_BYTES_MAX < INTERNAL_MESSAGE_BYTES_MAX
+        && ORPHANS_PAGE_BYTES_MAX + RECORD_BYTES_MAX < INTERNAL_MESSAGE_BYTES_MAX,
+    "a message that ends with the largest conflict or orphan can be received"
 );

@@ -1,6 +1,6 @@
 //! What failovers cut off and a person has to decide: listed page by page, and shown with both sides.
 //!
-//! A conflict is decided by [`crate::Write::resolve`], a write like any other.
+//! A conflict is decided by a [`crate::Decision`], or by [`crate::Write::resolve`], a write like any other.
 
 use crate::error::Error;
 use crate::namespace::Namespace;
@@ -11,9 +11,15 @@ use crate::transport::stubs::request_log;
 use bytes::Bytes;
 use std::fmt;
 use std::str::FromStr;
+use std::time::Duration;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::op::Kind;
 use understudy_proto::{LogPosition, RequestId, v1};
+
+/// The state of a conflict with more objects is a digest, so that it fits into a command's argument and a browser's form.
+const STATE_OBJECTS_MAX: usize = 2_000;
+/// The least time for one attempt. The primary reads all objects of a conflict before it responds.
+const ATTEMPT_MIN: Duration = Duration::from_secs(5);
 
 /// A conflict of a namespace. As text `SHARD/CLIENT:SEQ@EPOCH.VERSION`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -211,7 +217,16 @@ impl Conflict {
             None => "-".to_string(),
         });
         let all: Vec<String> = std::iter::once(self.pair.to_string()).chain(here).collect();
-        all.join(",")
+        let all = all.join(",");
+        if self.here.len() <= STATE_OBJECTS_MAX {
+            return all;
+        }
+        let digest = ring::digest::digest(&ring::digest::SHA256, all.as_bytes());
+        let (first, _) = digest
+            .as_ref()
+            .split_first_chunk()
+            .expect("it has 32 bytes");
+        format!("{},{:032x}", self.pair, u128::from_be_bytes(*first))
     }
 
     /// What the request came to where it ran.
@@ -268,7 +283,7 @@ where
 {
     let shared = namespace.shared();
     let (call, _) = namespace.call(shared.deadline(None)).await?;
-    any_server::call(shared, call, ask).await
+    any_server::call(shared, call.attempt(ATTEMPT_MIN), ask).await
 }
 
 fn unreadable(what: &str) -> Error {

@@ -4,6 +4,8 @@
 pub(crate) mod backup;
 pub(crate) mod cluster;
 pub(crate) mod conflicts;
+pub(crate) mod decision;
+pub(crate) mod delete_batches;
 pub(crate) mod grants;
 pub(crate) mod naming;
 pub(crate) mod orphans;

@@ -136,7 +136,12 @@ impl Naming {
         Ok(whole)
     }
 
-    async fn page(&self, prefix: &str, after: String) -> Result<v1::ListBindingsResponse, Error> {
+    /// One page of [`Naming::list`]: the bindings after the name `after`, which is empty for the first page.
+    pub async fn page(
+        &self,
+        prefix: &str,
+        after: String,
+    ) -> Result<v1::ListBindingsResponse, Error> {
         let request = v1::ListBindingsRequest {
             prefix: prefix.to_string(),
             stale: false,

@@ -8,7 +8,7 @@ use crate::error::Error;
 use crate::namespace::Namespace;
 use crate::object::{Object, pair, wire_pair};
 use crate::routing::any_server;
-use crate::transport::stubs::objects;
+use crate::transport::stubs::large_objects;
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use std::collections::BTreeMap;
@@ -139,7 +139,7 @@ impl Scan {
             let mut request = request.clone();
             let left = deadline.saturating_duration_since(tokio::time::Instant::now());
             request.deadline_ms = (left.min(attempt).as_millis() as u32).max(1);
-            async move { objects(channel).scan(request).await }
+            async move { large_objects(channel).scan(request).await }
         })
         .await?;
         for (index, reached) in &answer.tokens {

@@ -9,7 +9,7 @@ use crate::error::Error;
 use crate::namespace::Namespace;
 use crate::object::{pair, request_id, wire_pair};
 use crate::routing::long_stream::{LongStream, Next};
-use crate::transport::stubs::objects;
+use crate::transport::stubs::large_objects;
 use bytes::Bytes;
 use futures::{Stream, stream};
 use std::collections::{BTreeMap, VecDeque};
@@ -153,7 +153,7 @@ impl Watch {
         };
         let ask = move |channel| {
             let request = request.clone();
-            async move { objects(channel).watch(request).await }
+            async move { large_objects(channel).watch(request).await }
         };
         self.stream.open(&shared, call, ask).await?;
         if self.resuming {

@@ -94,6 +94,7 @@ impl Namespace {
 
     /// Removes every object whose key begins so, and gives their number. In each shard that happens at one moment; one shard comes
     /// after the other, but for a prefix with a whole tag, as `user{7}`, which has one. After an error some are done; run it again.
+    /// More than 10,000 objects or 8 MiB in one shard need [`Namespace::delete_prefix_in_batches`].
     pub async fn delete_prefix(&self, prefix: impl Into<Bytes>) -> Result<u64, Error> {
         let prefix = prefix.into();
         let mut deleted = 0;
@@ -101,7 +102,7 @@ impl Namespace {
             let written = self.delete_prefix_in(shard, prefix.clone()).await?;
             let in_shard = written.deleted().ok_or_else(|| {
                 let why = format!(
-                    "shard {shard} has more there than a record holds; delete longer prefixes"
+                    "the objects in shard {shard} do not fit into one record; use `delete_prefix_in_batches`"
                 );
                 Error::Invalid(Failure::no(Reason::TooLarge, why))
             });
@@ -135,7 +136,8 @@ impl Namespace {
     }
 
     /// A write that takes the conflict away, with whatever else is put into it. It runs only while the conflict and its objects are
-    /// as they are shown there.
+    /// as they are shown there. A large conflict does not fit into one write: [`Namespace::keep`] and [`Namespace::take`] handle
+    /// every size.
     pub fn decide(&self, conflict: &Conflict) -> Write {
         let write = self.transaction().resolve(conflict.id, conflict.pair);
         let here = conflict.here.iter();

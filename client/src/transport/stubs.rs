@@ -3,7 +3,9 @@
 use super::channel::Channel;
 #[cfg(feature = "subscriber")]
 use super::noted::Noted;
-use understudy_proto::limits::PUBLIC_MESSAGE_BYTES_MAX;
+use understudy_proto::limits::{
+    INTERNAL_MESSAGE_BYTES_MAX, PUBLIC_MESSAGE_BYTES_MAX, REQUEST_LOG_RESPONSE_BYTES_MAX,
+};
 use understudy_proto::v1::distribution_client::DistributionClient;
 use understudy_proto::v1::objects_client::ObjectsClient;
 use understudy_proto::v1::request_log_client::RequestLogClient;
@@ -14,9 +16,14 @@ pub(crate) fn objects(channel: Channel) -> ObjectsClient<Channel> {
         .max_encoding_message_size(PUBLIC_MESSAGE_BYTES_MAX)
 }
 
+/// For scans and watches. One object, or the changes of one record, can be larger than a request, and cannot be split.
+pub(crate) fn large_objects(channel: Channel) -> ObjectsClient<Channel> {
+    objects(channel).max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX)
+}
+
 /// Its answers hold whole records, with old and new values.
 pub(crate) fn request_log(channel: Channel) -> RequestLogClient<Channel> {
-    RequestLogClient::new(channel).max_decoding_message_size(4 * PUBLIC_MESSAGE_BYTES_MAX)
+    RequestLogClient::new(channel).max_decoding_message_size(REQUEST_LOG_RESPONSE_BYTES_MAX)
 }
 
 /// Its answers hold whole objects, which may have several large components.

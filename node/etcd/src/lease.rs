@@ -13,6 +13,7 @@ use crate::refusal::{self, Stop};
 use crate::state::Working;
 use crate::write::{delete, header};
 use bytes::Bytes;
+use understudy_proto::failure::Reason;
 use understudy_protocol::request::Op;
 
 /// In seconds: etcd's with its default election timeout.
@@ -84,7 +85,15 @@ fn delete_keys(state: &mut Working<'_>, id: i64) -> Result<bool, Stop> {
             return Ok(false);
         }
         let key = attached.slice(head..);
-        let (entry, size) = state.entry_of_lease(&key, id)?;
+        let (entry, size) = match state.entry_of_lease(&key, id) {
+            // A native client made this object large. The next step begins with it, and so has room for it.
+            Err(Stop::Failed(failure))
+                if failure.reason == Reason::TooLarge && state.has_written() =>
+            {
+                return Ok(false);
+            }
+            found => found?,
+        };
         looked_at += size;
         match entry {
             Some(entry) => delete(state, &key, &entry),

@@ -33,7 +33,9 @@ pub use entry::{Entry, FACTS};
 pub use event::{Side, event};
 pub use function::{ETCD, ETCD_LEASE, EtcdFunctions};
 pub use lease::{TTL_MAX, TTL_MIN, ttl_within_bounds};
-pub use namespace::{AUTH, COMPACTED, Keys, all_leases, lease_of, to_shard_key, to_user_key};
+pub use namespace::{
+    AUTH, COMPACTED, Keys, all_leases, attached_keys, lease_of, to_shard_key, to_user_key,
+};
 pub use range::select;
 pub use transaction::check as check_transaction;
 

@@ -12,8 +12,9 @@ use crate::record::{RequestBody, sent};
 use crate::request::{Op, Precondition, Request};
 use bytes::{BufMut, Bytes};
 use understudy_proto::limits::{
-    COMPONENTS_PER_OBJECT_MAX, COMPUTED_ANSWER_BYTES_MAX, COMPUTED_OBJECTS_MAX,
-    OPS_PER_REQUEST_MAX, RECORD_BYTES_MAX, REQUEST_BYTES_MAX, VALUE_BYTES_MAX,
+    COMPONENTS_PER_OBJECT_MAX, COMPUTED_ANSWER_BYTES_MAX, COMPUTED_CONTENT_BYTES_MAX,
+    COMPUTED_OBJECTS_MAX, OPS_PER_REQUEST_MAX, PUBLIC_MESSAGE_BYTES_MAX, RECORD_BYTES_MAX,
+    RESOLUTION_OPS_MAX, RESOLUTION_READ_BYTES_MAX, VALUE_BYTES_MAX,
 };
 use understudy_proto::{LogPosition, RequestId};
 
@@ -45,14 +46,23 @@ enum Touch {
     Append(Vec<Bytes>),
 }
 
-/// Old and new values and results may fill half of a record; the other half is left to the operations (at most
-/// `REQUEST_BYTES_MAX`) and to the heads of the fields.
+/// Old and new values and results may fill half of a record; the other half is left to the operations and conditions, and to the
+/// heads of the fields.
 const RECORD_BYTES_HALF: usize = RECORD_BYTES_MAX / 2;
-const _: () = assert!(REQUEST_BYTES_MAX + OPS_PER_REQUEST_MAX * OBJECT_HEAD <= RECORD_BYTES_HALF);
-/// What a function gives has more operations, and an answer that counts for itself.
+/// The operations and conditions of a client's request arrive in one message.
+const _: () =
+    assert!(PUBLIC_MESSAGE_BYTES_MAX + OPS_PER_REQUEST_MAX * OBJECT_HEAD <= RECORD_BYTES_HALF);
+/// A function gives more operations, the conditions that `compute.rs` adds, and an answer that counts for itself.
 const _: () = assert!(
-    REQUEST_BYTES_MAX + 2 * COMPUTED_OBJECTS_MAX * OBJECT_HEAD + COMPUTED_ANSWER_BYTES_MAX
+    COMPUTED_CONTENT_BYTES_MAX
+        + (COMPUTED_OBJECTS_MAX + OPS_PER_REQUEST_MAX) * OBJECT_HEAD
+        + COMPUTED_ANSWER_BYTES_MAX
         <= RECORD_BYTES_HALF
+);
+/// The record of a request that fails has each key twice, and no old values.
+const _: () = assert!(
+    COMPUTED_CONTENT_BYTES_MAX <= PUBLIC_MESSAGE_BYTES_MAX
+        && 2 * (PUBLIC_MESSAGE_BYTES_MAX + RESOLUTION_OPS_MAX * OBJECT_HEAD) <= RECORD_BYTES_MAX
 );
 /// What a component costs beside its name and value: two lengths, two tags, a log position of at most 20 bytes.
 const COMPONENT_HEAD: usize = 32;
@@ -110,8 +120,7 @@ fn recorded(request: Request, evaluated: Evaluated) -> (RequestBody, Written) {
         mut written,
     } = evaluated;
     if outcome.size() > RECORD_BYTES_MAX / 4 {
-        let last = request.ops.len().saturating_sub(1) as u32;
-        outcome = Outcome::Failed(last, FailedOp::TooLarge);
+        outcome = record_too_large(&request);
         changes
             .iter_mut()
             .for_each(|change| change.components.clear());
@@ -142,9 +151,18 @@ pub fn evaluate<E>(
     keys.sort_unstable();
     keys.dedup();
     let mut state = RequestedObjects(Vec::with_capacity(keys.len()));
+    let (is_resolution, mut read_bytes) = (is_resolution(request), 0);
     for key in keys {
+        let before = lookup(key)?;
+        if is_resolution {
+            // A resolution names many objects, which may have grown to gigabytes since the conflict arose.
+            read_bytes += before.as_ref().map_or(0, Object::size);
+            if read_bytes > RESOLUTION_READ_BYTES_MAX {
+                return Ok(conclude(request.id, pair, record_too_large(request), state));
+            }
+        }
         let working = Working {
-            before: lookup(key)?,
+            before,
             now: None,
             touched: Vec::new(),
         };
@@ -191,12 +209,20 @@ fn run(request: &Request, pair: LogPosition, state: &mut RequestedObjects) -> Ou
     let sizes = state.0.iter().map(|(key, o)| o.record_size(key));
     let size: usize = sizes.sum();
     if size + results_size > bytes_max(request) {
-        return Outcome::Failed(
-            request.ops.len().saturating_sub(1) as u32,
-            FailedOp::TooLarge,
-        );
+        return record_too_large(request);
     }
     Outcome::Applied(results)
+}
+
+/// The outcome of a request that is too large as a whole names the last operation.
+fn record_too_large(request: &Request) -> Outcome {
+    let last = request.ops.len().saturating_sub(1);
+    Outcome::Failed(last as u32, FailedOp::TooLarge)
+}
+
+fn is_resolution(request: &Request) -> bool {
+    let last = request.ops.last();
+    last.is_some_and(|op| is_conflict_key(op.key()))
 }
 
 /// How much old and new values and results may fill. The resolution of a conflict has to bear the conflict, which may be larger
@@ -204,6 +230,11 @@ fn run(request: &Request, pair: LogPosition, state: &mut RequestedObjects) -> Ou
 fn bytes_max(request: &Request) -> usize {
     if !request.ops.iter().any(|op| is_reserved(op.key())) {
         return RECORD_BYTES_HALF;
+    }
+    if is_resolution(request) && request.ops.len() == 1 && request.preconditions.len() == 1 {
+        // Removing the conflict alone always works. Its record is within the limit (`record/abridge.rs`), unless an earlier
+        // version logged a conflict that is beyond the limit itself.
+        return usize::MAX;
     }
     let ops = request.ops.iter().map(Op::size);
     let conditions = request.preconditions.iter().map(Precondition::size);

@@ -23,6 +23,7 @@
 use crate::codec::{Malformed, Put, Reader};
 use crate::object::Value;
 use bytes::{BufMut, Bytes};
+use understudy_proto::limits::OPS_PER_REQUEST_MAX;
 use understudy_proto::{ClientId, LogPosition, NamespaceId, RequestId, Sequence};
 
 /// One operation.
@@ -322,6 +323,11 @@ pub(crate) fn encode_content(ops: &[Op], preconditions: &[Precondition], out: &m
     for precondition in preconditions {
         precondition.encode(out);
     }
+}
+
+/// Whether copies of every version accept a request of this size in its short form (`record/sent.rs`).
+pub(crate) fn has_short_form(ops: &[Op], preconditions: &[Precondition]) -> bool {
+    ops.len().max(preconditions.len()) <= 2 * OPS_PER_REQUEST_MAX
 }
 
 pub(crate) fn decode_content(

@@ -4,6 +4,7 @@ mod access;
 mod consent;
 mod earlier_attempts;
 mod etcd;
+mod large_objects;
 mod managers;
 mod nodes;
 mod prefixes;

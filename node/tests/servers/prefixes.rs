@@ -57,6 +57,16 @@ async fn a_prefix_goes_from_all_shards_and_nothing_else_does() {
             "{refused}"
         );
         assert!(shop.get("pictures{1}/0").await.unwrap().is_some());
+        // Batches have no such limit, and reach all shards.
+        for number in 0..20 {
+            shop.put(format!("pictures/{number}"), "small")
+                .await
+                .unwrap();
+        }
+        let batches = shop.delete_prefix_in_batches("pictures");
+        assert_eq!(batches.all().await.unwrap(), 29);
+        assert_eq!(shop.delete_prefix("pictures").await.unwrap(), 0);
+        assert!(shop.get("user{7}/1").await.unwrap().is_some());
     })
     .await;
 }

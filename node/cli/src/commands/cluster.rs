@@ -7,6 +7,7 @@ use super::cluster_replace;
 use super::cluster_settings;
 use super::cluster_verify;
 use super::exit::{CommandError, CommandResult, Exit};
+use super::listing::Listing;
 use super::managers_recover;
 use super::output::Rows;
 use super::promote;
@@ -378,27 +379,26 @@ async fn shards(look: &StatusFlags, all: bool) -> CommandResult {
     let namespace = (!all).then(|| context.namespace_name());
     let found = cluster.shards(namespace).await;
     let found = found.map_err(|error| CommandError::of("listing the shards", &error))?;
-    let list: Vec<Value> = found.shards.iter().map(shard_json).collect();
-    let document = json!({ "shards": list, "revision": found.revision });
-    context.output.print(&document, || {
-        let mut rows = Rows::new([
-            "NAMESPACE",
-            "SHARD",
-            "ID",
-            "EPOCH",
-            "PRIMARY",
-            "SECONDARIES",
-            "JOINING",
-            "OPEN CUTS",
-            "WRITERS",
-        ]);
-        for shard in &found.shards {
+    let heading = [
+        "NAMESPACE",
+        "SHARD",
+        "ID",
+        "EPOCH",
+        "PRIMARY",
+        "SECONDARIES",
+        "JOINING",
+        "OPEN CUTS",
+        "WRITERS",
+    ];
+    let mut listing = Listing::new(context.output, "shards", &heading);
+    for shard in &found.shards {
+        let row = || {
             let primary = if shard.primary == 0 {
                 String::new()
             } else {
                 shard.primary.to_string()
             };
-            rows.row([
+            [
                 shard.namespace.clone(),
                 shard.index.to_string(),
                 shard.shard.to_string(),
@@ -408,10 +408,11 @@ async fn shards(look: &StatusFlags, all: bool) -> CommandResult {
                 or_dash(list_text(&shard.joining)),
                 shard.open_cuts.len().to_string(),
                 or_dash(writers_text(&shard.writers)),
-            ]);
-        }
-        rows
-    })?;
+            ]
+        };
+        listing.push(|| shard_json(shard), row)?;
+    }
+    listing.finish(&json!({ "revision": found.revision }))?;
     Ok(Exit::Done)
 }
 

@@ -1,16 +1,18 @@
 //! `understudy conflicts`: what failovers cut off and could not apply again, both sides of each, and a person's decision.
 //!
 //! A decision is a write under a request id of its own. It runs only while the conflict and its objects are as they were shown,
-//! and takes the conflict away together with whatever it writes.
+//! and takes the conflict away together with whatever it writes. The client splits a decision that is too large for one request.
 
 use super::bytes::{to_json, to_text};
 use super::client::{ClientFlags, Context};
 use super::exit::{CommandError, CommandResult, Exit};
-use super::output::{Rows, note};
+use super::listing::{Listing, Table};
+use super::output::{Rows, note, print_raw};
 use super::show::{
-    change_text, object_json, object_text, or_dash, outcome_text, position_json, record_json,
+    change_text, failed_text, object_json, object_text, or_dash, outcome_text, position_json,
+    record_json,
 };
-use super::write::{WriteFlags, send_all, told};
+use super::write::{WriteFlags, failed, print_results, told, traced};
 use clap::Subcommand;
 use serde_json::{Value, json};
 use std::io::BufRead;
@@ -19,8 +21,8 @@ use understudy_client::object::pair;
 use understudy_client::proto::NodeId;
 use understudy_client::v1::get_outcome_response::found::Where;
 use understudy_client::{
-    Conflict, ConflictId, ConflictSummary, Level, LogEvent, LogPosition, Namespace, RequestId,
-    Standing, Written, v1,
+    Conflict, ConflictId, ConflictSummary, Error, FailedOp, Level, LogEvent, LogPosition,
+    Namespace, Outcome, RequestId, Standing, Written, v1,
 };
 use understudy_ports::json::{Line, parse};
 
@@ -101,7 +103,8 @@ pub async fn run(args: Args) -> CommandResult {
 }
 
 async fn list(context: &Context, limit: usize, shard: Option<u32>) -> CommandResult {
-    let mut found: Vec<ConflictSummary> = Vec::new();
+    let mut listing = Listing::new(context.output, "conflicts", &["ID", "REASON", "KEYS"]);
+    let mut left = limit;
     let (mut unserved, mut more) = (Vec::new(), false);
     let page = u32::try_from(limit.clamp(1, 1_000)).unwrap_or(1_000);
     let mut pages = context.namespace().conflicts().page_size(page);
@@ -112,17 +115,15 @@ async fn list(context: &Context, limit: usize, shard: Option<u32>) -> CommandRes
         let next = pages.next_page().await;
         let next = next.map_err(|error| CommandError::of("listing the conflicts", &error))?;
         let Some(page) = next else { break };
-        found.extend(page.conflicts);
+        more =
+            page.conflicts.len() > left || (page.conflicts.len() == left && !page.token.is_empty());
+        for conflict in page.conflicts.iter().take(left) {
+            listing.push(|| summary_json(conflict), || summary_row(conflict))?;
+            left -= 1;
+        }
         unserved.extend(page.unserved_shards);
-        more = found.len() > limit || (found.len() == limit && !page.token.is_empty());
     }
-    found.truncate(limit);
-    let document = json!({
-        "conflicts": found.iter().map(summary_json).collect::<Vec<_>>(),
-        "more": more,
-        "unserved_shards": unserved,
-    });
-    context.output.print(&document, || summaries(&found))?;
+    listing.finish(&json!({ "more": more, "unserved_shards": unserved }))?;
     for shard in &unserved {
         note!("shard {shard} has no primary at the moment; whether it has conflicts is unknown");
     }
@@ -149,25 +150,26 @@ fn summary_json(conflict: &ConflictSummary) -> Value {
     })
 }
 
-fn summaries(found: &[ConflictSummary]) -> Rows {
-    let mut rows = Rows::new(["ID", "REASON", "KEYS"]);
-    for conflict in found {
-        let mut keys: Vec<String> = conflict.keys.iter().map(|key| to_text(key)).collect();
-        let left = conflict.key_count as usize - keys.len().min(conflict.key_count as usize);
-        if left > 0 {
-            keys.push(format!("and {left} more"));
-        }
-        rows.row([
-            conflict.id.to_string(),
-            conflict.reason.clone(),
-            or_dash(keys.join(", ")),
-        ]);
+fn summary_row(conflict: &ConflictSummary) -> [String; 3] {
+    let mut keys: Vec<String> = conflict.keys.iter().map(|key| to_text(key)).collect();
+    let left = conflict.key_count as usize - keys.len().min(conflict.key_count as usize);
+    if left > 0 {
+        keys.push(format!("and {left} more"));
     }
-    rows
+    [
+        conflict.id.to_string(),
+        conflict.reason.clone(),
+        or_dash(keys.join(", ")),
+    ]
 }
 
 async fn show(context: &Context, id: ConflictId) -> CommandResult {
     let conflict = find(context, id).await?;
+    if !context.output.is_json() {
+        print_raw(facts(&conflict).into_text().as_bytes())?;
+        print_sides(&conflict)?;
+        return Ok(Exit::Done);
+    }
     let document = json!({
         "id": id.to_string(),
         "shard": id.shard,
@@ -178,9 +180,6 @@ async fn show(context: &Context, id: ConflictId) -> CommandResult {
         "state": conflict.state(),
     });
     context.output.print(&document, || facts(&conflict))?;
-    if !context.output.is_json() {
-        super::output::print_raw(sides(&conflict).into_text().as_bytes())?;
-    }
     Ok(Exit::Done)
 }
 
@@ -218,8 +217,8 @@ fn facts(conflict: &Conflict) -> Rows {
 }
 
 /// For each object what was cut off, and what is here.
-fn sides(conflict: &Conflict) -> Rows {
-    let mut rows = Rows::new(["KEY", "CUT OFF", "HERE", "LAST WRITTEN"]);
+fn print_sides(conflict: &Conflict) -> std::io::Result<()> {
+    let mut table = Table::new(&["KEY", "CUT OFF", "HERE", "LAST WRITTEN"]);
     let changes = &conflict.cut_off.changes;
     for (change, here) in changes.iter().zip(&conflict.here) {
         let last = here.object.as_ref().map(|object| object.pair.to_string());
@@ -228,7 +227,7 @@ fn sides(conflict: &Conflict) -> Rows {
             Some(_) if here.left_out => "(too large to show)".to_string(),
             Some(object) => object_text(object),
         };
-        rows.row([
+        table.push([
             to_text(&here.key),
             match change.components.is_empty() {
                 true => "only read".to_string(),
@@ -236,9 +235,9 @@ fn sides(conflict: &Conflict) -> Rows {
             },
             object,
             last.unwrap_or_else(|| "-".to_string()),
-        ]);
+        ])?;
     }
-    rows
+    table.finish()
 }
 
 async fn decide(context: &Context, resolve: Resolve) -> CommandResult {
@@ -257,21 +256,68 @@ async fn decide(context: &Context, resolve: Resolve) -> CommandResult {
     {
         return told(context.output, &written);
     }
-    let (mut ops, conditions) = resolve.choice.lines()?;
+    let (ops, conditions) = resolve.choice.lines()?;
     let conflict = conflict?;
     if resolve.shown.is_some_and(|shown| shown != conflict.state()) {
         let what = "something changed since it was shown; nothing was decided";
         let todo = format!("look again: understudy conflicts show {id}");
         return Err(CommandError::new(Exit::ConditionNotMet, what, "", todo));
     }
-    if resolve.choice.take {
-        let taken = conflict.cut_off_ops();
-        ops = taken.ok_or_else(|| nothing_to_take(&conflict))?;
-    }
     let namespace = context.namespace();
-    let write = namespace.decide(&conflict).wire(ops, conditions);
-    let what = format!("resolving {id}");
-    send_all(context, write, &resolve.write, &what).await
+    let decision = match resolve.choice.take {
+        true => namespace
+            .take(&conflict)
+            .ok_or_else(|| nothing_to_take(&conflict))?,
+        false => namespace.overrule(&conflict, ops, conditions),
+    };
+    let mut decision = decision.copies(resolve.write.copies);
+    if let Some(request) = resolve.write.request_id {
+        decision = decision.request_id(request);
+    }
+    let sending = &mut decision;
+    let result = traced(context, move |trace| async move {
+        if let Some(trace) = trace {
+            sending.traceparent(trace);
+        }
+        sending.send().await
+    });
+    let result = result.await;
+    let (what, ahead) = (format!("resolving {id}"), decision.written_ahead());
+    match result {
+        Ok(written) if written.applied() || ahead == 0 => {
+            if ahead > 0 {
+                note!(
+                    "the conflict was too large for one request; earlier requests wrote {ahead} of its objects"
+                );
+            }
+            print_results(context.output, &written)
+        }
+        Err(error) if decision.is_split() && error.request_id().is_some() => Err(CommandError {
+            todo: format!(
+                "run `understudy conflicts show {id}`, and decide again if the conflict is still open"
+            ),
+            ..failed(context.output, &what, &error)
+        }),
+        Err(error) if ahead == 0 => Err(failed(context.output, &what, &error)),
+        result => Err(partly_taken(id, ahead, result)),
+    }
+}
+
+/// The error of a split decision that stopped after it had written some objects.
+fn partly_taken(id: ConflictId, written: usize, result: Result<Written, Error>) -> CommandError {
+    let why = match result.map(|written| written.outcome) {
+        Err(error) => error.to_string(),
+        Ok(Outcome::Failed { why, .. }) => format!(
+            "an operation cannot run on its object ({})",
+            failed_text(why)
+        ),
+        Ok(_) => "the conflict or one of its objects has changed since it was read".to_string(),
+    };
+    let what = format!("{written} objects of {id} were written, but the conflict was not resolved");
+    let todo = format!(
+        "run `understudy conflicts show {id}`, and decide again; taking it again applies nothing twice"
+    );
+    CommandError::new(Exit::Failed, what, why, todo)
 }
 
 fn nothing_to_take(conflict: &Conflict) -> CommandError {
@@ -312,6 +358,16 @@ async fn taken(
         return Ok(None);
     };
     check_resolves(&namespace, id, request, trace.pair).await?;
+    if matches!(
+        outcome,
+        Outcome::Failed {
+            why: FailedOp::TooLarge,
+            ..
+        }
+    ) {
+        // The decision may have continued in several requests, under other ids.
+        return Ok(None);
+    }
     let route = namespace.route().await;
     let route = route.map_err(|error| CommandError::of("finding the shard", &error))?;
     let shard = route.shards.get(id.shard as usize);

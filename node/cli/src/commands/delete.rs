@@ -5,10 +5,14 @@ use super::bytes::Encoding;
 use super::client::{ClientFlags, Context};
 use super::consent::ConsentFlags;
 use super::exit::{CommandError, CommandResult, Exit};
-use super::output::{Rows, note};
+use super::output::{Progress, Rows, note};
 use super::write::{ConditionFlags, WriteFlags, failed, named, send};
 use bytes::Bytes;
 use serde_json::json;
+use understudy_client::Error;
+use understudy_client::proto::failure::Reason;
+
+const USE_BATCHES: &str = "add --in-batches to delete the objects in several requests";
 
 /// Remove one object, or one component of it, or all objects whose keys begin so.
 #[derive(Debug, clap::Args)]
@@ -18,7 +22,7 @@ pub struct Args {
     /// Remove only this component
     #[arg(long, short = 'c', value_name = "NAME")]
     component: Option<String>,
-    /// Remove every object whose key begins with KEY: in each shard at one moment, up to 10,000
+    /// Remove every object whose key begins with KEY: in each shard at one moment, up to 10,000 objects or 8 MiB
     #[arg(
         long,
         conflicts_with_all = [
@@ -26,6 +30,9 @@ pub struct Args {
         ]
     )]
     prefix: bool,
+    /// With --prefix: remove any number of objects, in many requests. Readers can see a part of the deletion
+    #[arg(long, requires = "prefix")]
+    in_batches: bool,
     /// How the key on the command line is written
     #[arg(long, value_enum, default_value_t)]
     encoding: Encoding,
@@ -43,7 +50,15 @@ pub async fn run(args: Args) -> CommandResult {
     let key = args.encoding.decode("the key", &args.key)?;
     let context = args.client.connect().await?;
     if args.prefix {
-        return delete_all(&context, key, &args.write).await;
+        let deleted = match args.in_batches {
+            true => delete_in_batches(&context, key, &args.write).await?,
+            false => delete_all(&context, key, &args.write).await?,
+        };
+        let rows = || Rows::facts([("deleted", deleted.to_string())]);
+        context
+            .output
+            .print_done(&json!({ "deleted": deleted }), rows);
+        return Ok(Exit::Done);
     }
     let namespace = context.namespace();
     let write = match &args.component {
@@ -56,43 +71,71 @@ pub async fn run(args: Args) -> CommandResult {
 }
 
 /// One shard after the other. What some of them deleted stays so when another cannot.
-async fn delete_all(context: &Context, prefix: Bytes, flags: &WriteFlags) -> CommandResult {
+async fn delete_all(
+    context: &Context,
+    prefix: Bytes,
+    flags: &WriteFlags,
+) -> Result<u64, CommandError> {
     let namespace = context.namespace();
-    let what = named("deletion of all that begins with", &prefix);
+    let what = named("prefix deletion", &prefix);
     let shards = namespace.shards_of_prefix(&prefix).await;
     let shards = shards.map_err(|error| CommandError::of(what.clone(), &error))?;
     let mut deleted = 0;
     for shard in shards {
         let write = flags.apply(namespace.delete_prefix_in(shard, prefix.clone()));
-        let so_far = || {
-            if deleted > 0 {
-                note!("{deleted} objects of other shards were deleted");
+        let error = match write.await.map(|written| written.deleted()) {
+            Ok(Some(more)) => {
+                deleted += more;
+                continue;
             }
+            Ok(None) => {
+                let why = format!("the objects in shard {shard} do not fit into one record");
+                CommandError::new(Exit::Failed, what, why, USE_BATCHES)
+            }
+            Err(Error::Invalid(failure)) if failure.reason == Reason::TooLarge => CommandError {
+                todo: USE_BATCHES.to_string(),
+                ..CommandError::of(what, &Error::Invalid(failure))
+            },
+            Err(error) => stopped(context, &what, &error),
         };
-        let written = write.await.map_err(|error| {
-            so_far();
-            let mut error = failed(context.output, &what, &error);
-            if error.exit == Exit::Unknown {
-                error.todo = "run the same command again".to_string();
-            }
-            error
-        })?;
-        match written.deleted() {
-            Some(more) => deleted += more,
-            None => {
-                so_far();
-                let why = format!("shard {shard} has more there than a record holds");
-                return Err(CommandError::new(
-                    Exit::Failed,
-                    what,
-                    why,
-                    "delete longer prefixes",
-                ));
+        if deleted > 0 {
+            note!("{deleted} objects of other shards were deleted");
+        }
+        return Err(error);
+    }
+    Ok(deleted)
+}
+
+async fn delete_in_batches(
+    context: &Context,
+    prefix: Bytes,
+    flags: &WriteFlags,
+) -> Result<u64, CommandError> {
+    let what = named("prefix deletion", &prefix);
+    let batches = context.namespace().delete_prefix_in_batches(prefix);
+    let mut batches = batches.copies(flags.copies);
+    let (mut deleted, mut progress) = (0, Progress::new());
+    loop {
+        match batches.next_batch().await {
+            Ok(Some(more)) => deleted += more,
+            Ok(None) => return Ok(deleted),
+            Err(error) => {
+                drop(progress);
+                if deleted > 0 {
+                    note!("{deleted} objects of earlier batches were deleted");
+                }
+                return Err(stopped(context, &what, &error));
             }
         }
+        progress.tell(|| format!("{deleted} objects deleted"));
     }
-    let document = json!({ "deleted": deleted });
-    let rows = || Rows::facts([("deleted", deleted.to_string())]);
-    context.output.print_done(&document, rows);
-    Ok(Exit::Done)
+}
+
+/// The deletion of a prefix has no request id to retry with.
+fn stopped(context: &Context, what: &str, error: &Error) -> CommandError {
+    let mut error = failed(context.output, what, error);
+    if error.exit == Exit::Unknown {
+        error.todo = "run the same command again".to_string();
+    }
+    error
 }

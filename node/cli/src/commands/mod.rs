@@ -33,6 +33,7 @@ mod get;
 mod grant;
 mod grants;
 mod import;
+mod listing;
 mod log;
 mod man;
 mod managers_recover;

@@ -2,6 +2,7 @@
 
 use super::client::{ClientFlags, Context};
 use super::exit::{CommandError, CommandResult, Exit};
+use super::listing::Listing;
 use super::output::{Output, Reader, Rows};
 use clap::Subcommand;
 use serde_json::{Value, json};
@@ -121,30 +122,38 @@ fn binding_json(binding: &Binding) -> Value {
     })
 }
 
-fn rows<'a>(bindings: impl IntoIterator<Item = &'a Binding>) -> Rows {
-    let mut rows = Rows::new(["NAME", "ENDPOINTS", "LEASE", "REVISION"]);
-    for binding in bindings {
-        let lease = match binding.lease_ms {
-            0 => "-".to_string(),
-            lease => format!("{lease} ms"),
-        };
-        let revision = binding.revision.to_string();
-        rows.row([
-            binding.name.clone(),
-            binding.endpoints.join(" "),
-            lease,
-            revision,
-        ]);
-    }
-    rows
+const HEADING: [&str; 4] = ["NAME", "ENDPOINTS", "LEASE", "REVISION"];
+
+fn row(binding: &Binding) -> [String; 4] {
+    let lease = match binding.lease_ms {
+        0 => "-".to_string(),
+        lease => format!("{lease} ms"),
+    };
+    let revision = binding.revision.to_string();
+    [
+        binding.name.clone(),
+        binding.endpoints.join(" "),
+        lease,
+        revision,
+    ]
 }
 
 async fn list(context: &Context, prefix: &str) -> CommandResult {
-    let found = context.client.naming().list(prefix).await;
-    let found = found.map_err(|error| CommandError::of("listing the bindings", &error))?;
-    let bindings: Vec<Value> = found.bindings.iter().map(binding_json).collect();
-    let document = json!({ "bindings": bindings, "revision": found.revision });
-    context.output.print(&document, || rows(&found.bindings))?;
+    let naming = context.client.naming();
+    let mut listing = Listing::new(context.output, "bindings", &HEADING);
+    // A watch after the first page's revision reports every change that the list may have missed.
+    let (mut after, mut revision) = (Some(String::new()), None);
+    while let Some(name) = after {
+        let page = naming.page(prefix, name).await;
+        let page = page.map_err(|error| CommandError::of("listing the bindings", &error))?;
+        revision.get_or_insert(page.revision);
+        for binding in &page.bindings {
+            listing.push(|| binding_json(binding), || row(binding))?;
+        }
+        let last = page.bindings.last().filter(|_| page.more);
+        after = last.map(|binding| binding.name.clone());
+    }
+    listing.finish(&json!({ "revision": revision }))?;
     Ok(Exit::Done)
 }
 
@@ -159,9 +168,11 @@ async fn lookup(context: &Context, name: &str) -> CommandResult {
             "",
         ));
     };
-    context
-        .output
-        .print(&binding_json(&binding), || rows([&binding]))?;
+    context.output.print(&binding_json(&binding), || {
+        let mut rows = Rows::new(HEADING);
+        rows.row(row(&binding));
+        rows
+    })?;
     Ok(Exit::Done)
 }
 

@@ -3,11 +3,13 @@
 
 use super::client::ClientFlags;
 use super::exit::{CommandError, CommandResult, Exit};
-use super::output::{Rows, note};
+use super::listing::Listing;
+use super::output::note;
 use super::show::{changes_text, position_json, record_json, request_id};
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use understudy_client::object::pair;
-use understudy_client::v1::{ListOrphansResponse, list_orphans_response::Orphan};
+use understudy_client::v1::list_orphans_response::Orphan;
 
 /// List writes that failovers cut off, and that have not come back yet.
 #[derive(Debug, clap::Args)]
@@ -25,41 +27,43 @@ pub struct Args {
 pub async fn run(args: Args) -> CommandResult {
     debug_assert_eq!(args.verb, "list");
     let context = args.client.connect().await?;
-    let orphans = context.namespace().orphans().limit(args.limit).await;
-    let orphans = orphans.map_err(|error| CommandError::of("listing the orphans", &error))?;
-    context
-        .output
-        .print(&document(&orphans), || rows(&orphans))?;
-    for node in &orphans.unreachable_nodes {
+    // As in a request, 0 stands for the default.
+    let mut left = if args.limit == 0 {
+        1_000
+    } else {
+        args.limit as usize
+    };
+    let mut pages = context.namespace().orphans().limit(args.limit).pages();
+    let heading = ["NODE", "SHARD ID", "PAIR", "CUT", "REQUEST ID", "CHANGES"];
+    let mut listing = Listing::new(context.output, "orphans", &heading);
+    let (mut unreachable, mut more) = (BTreeSet::new(), false);
+    while left > 0 {
+        let page = pages.next_page().await;
+        let page = page.map_err(|error| CommandError::of("listing the orphans", &error))?;
+        let Some(page) = page else { break };
+        more = page.more || page.orphans.len() > left;
+        for orphan in page.orphans.iter().take(left) {
+            listing.push(|| orphan_json(orphan), || row(orphan))?;
+            left -= 1;
+        }
+        unreachable.extend(page.unreachable_nodes);
+    }
+    listing.finish(&json!({ "more": more, "unreachable_nodes": unreachable }))?;
+    for node in &unreachable {
         note!("node {node} did not answer, so what it has is unknown");
     }
-    if orphans.more {
+    if more {
         note!("there are more; raise --limit");
     }
     Ok(Exit::Done)
 }
 
-fn document(orphans: &ListOrphansResponse) -> Value {
-    let list = orphans.orphans.iter().map(|orphan| {
-        json!({
-            "node": orphan.node,
-            "cut": position_json(pair(orphan.cut)),
-            "record": orphan.record.as_ref().map(record_json),
-        })
-    });
+fn orphan_json(orphan: &Orphan) -> Value {
     json!({
-        "orphans": list.collect::<Vec<_>>(),
-        "more": orphans.more,
-        "unreachable_nodes": orphans.unreachable_nodes,
+        "node": orphan.node,
+        "cut": position_json(pair(orphan.cut)),
+        "record": orphan.record.as_ref().map(record_json),
     })
-}
-
-fn rows(orphans: &ListOrphansResponse) -> Rows {
-    let mut rows = Rows::new(["NODE", "SHARD ID", "PAIR", "CUT", "REQUEST ID", "CHANGES"]);
-    for orphan in &orphans.orphans {
-        rows.row(row(orphan));
-    }
-    rows
 }
 
 fn row(orphan: &Orphan) -> [String; 6] {

@@ -3,7 +3,8 @@
 use super::bytes::{Encoding, to_json, to_text};
 use super::client::ClientFlags;
 use super::exit::{CommandError, CommandResult, Exit};
-use super::output::{Output, Rows, print_raw};
+use super::listing::Table;
+use super::output::Output;
 use super::show::{object_json, object_text};
 use serde_json::json;
 use understudy_client::{Namespace, Object, ReadLevel, Scan};
@@ -43,10 +44,9 @@ pub async fn run(args: Args) -> CommandResult {
     let context = args.client.connect().await?;
     let mut scan = args.scan(&context.namespace())?;
     let mut left = args.limit.unwrap_or(u64::MAX);
-    let mut rows = Rows::new(if args.keys_only {
-        vec!["KEY"]
-    } else {
-        vec!["KEY", "VALUE", "PAIR"]
+    let mut table = Table::new(match args.keys_only {
+        true => &["KEY"],
+        false => &["KEY", "VALUE", "PAIR"],
     });
     while left > 0 {
         let page = scan
@@ -57,11 +57,11 @@ pub async fn run(args: Args) -> CommandResult {
         let wanted = usize::try_from(left).unwrap_or(usize::MAX);
         for object in page.objects.iter().take(wanted) {
             left -= 1;
-            args.tell(context.output, object, &mut rows)?;
+            args.tell(context.output, object, &mut table)?;
         }
     }
     if context.output == Output::Table {
-        print_raw(rows.into_text().as_bytes())?;
+        table.finish()?;
     }
     Ok(Exit::Done)
 }
@@ -92,24 +92,18 @@ impl Args {
         })
     }
 
-    fn tell(&self, output: Output, object: &Object, rows: &mut Rows) -> Result<(), CommandError> {
+    fn tell(&self, output: Output, object: &Object, table: &mut Table) -> Result<(), CommandError> {
         match (output, self.keys_only) {
             (Output::Json, true) => {
                 Ok(output.line(&json!({ "key": to_json(&object.key) }), String::new)?)
             }
             (Output::Json, false) => Ok(output.line(&object_json(object), String::new)?),
-            (Output::Table, true) => {
-                rows.row([to_text(&object.key)]);
-                Ok(())
-            }
-            (Output::Table, false) => {
-                rows.row([
-                    to_text(&object.key),
-                    object_text(object),
-                    object.pair.to_string(),
-                ]);
-                Ok(())
-            }
+            (Output::Table, true) => Ok(table.push([to_text(&object.key)])?),
+            (Output::Table, false) => Ok(table.push([
+                to_text(&object.key),
+                object_text(object),
+                object.pair.to_string(),
+            ])?),
         }
     }
 }

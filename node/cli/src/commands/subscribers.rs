@@ -4,6 +4,7 @@ use super::bytes::{to_json, to_text};
 use super::client::{ClientFlags, Context};
 use super::consent::tell_open;
 use super::exit::{CommandError, CommandResult, Exit};
+use super::listing::Listing;
 use super::output::{Rows, note};
 use super::show::{or_dash, position_json};
 use clap::Subcommand;
@@ -74,24 +75,17 @@ async fn ask(context: &Context, limit: u32) -> Result<ListSubscribersResponse, C
 async fn list(context: &Context, limit: u32) -> CommandResult {
     let found = ask(context, limit).await?;
     let newest = pair(found.newest);
-    let document = json!({
-        "subscribers": found.subscribers.iter().map(subscriber_json).collect::<Vec<_>>(),
-        "total": found.total,
-        "newest": position_json(newest),
-        "unreachable_nodes": found.unreachable_nodes,
-        "open": found.open.iter().map(open_json).collect::<Vec<_>>(),
-        "primary_answered": found.primary_answered,
-    });
-    context.output.print(&document, || {
-        let mut rows = Rows::new(["NAME", "ID", "NODE", "USES", "IN STEP", "REFUSED"]);
-        for subscriber in &found.subscribers {
+    let heading = ["NAME", "ID", "NODE", "USES", "IN STEP", "REFUSED"];
+    let mut listing = Listing::new(context.output, "subscribers", &heading);
+    for subscriber in &found.subscribers {
+        let row = || {
             let in_step = match (is_connected(subscriber), uses_all(subscriber, newest)) {
                 (false, _) => "away, and still asked".to_string(),
                 (true, true) => "yes".to_string(),
                 (true, false) => format!("no, sent {}", pair(subscriber.sent)),
             };
             let node = subscriber.node.to_string();
-            rows.row([
+            [
                 to_text(subscriber.name.as_bytes()),
                 id(subscriber),
                 or_dash(if is_connected(subscriber) {
@@ -102,10 +96,17 @@ async fn list(context: &Context, limit: u32) -> CommandResult {
                 pair(subscriber.shows).to_string(),
                 in_step,
                 or_dash(to_text(subscriber.rejected.as_bytes())),
-            ]);
-        }
-        rows
-    })?;
+            ]
+        };
+        listing.push(|| subscriber_json(subscriber), row)?;
+    }
+    listing.finish(&json!({
+        "total": found.total,
+        "newest": position_json(newest),
+        "unreachable_nodes": found.unreachable_nodes,
+        "open": found.open.iter().map(open_json).collect::<Vec<_>>(),
+        "primary_answered": found.primary_answered,
+    }))?;
     if found.total as usize > found.subscribers.len() {
         let shown = found.subscribers.len();
         note!("{shown} of {} are shown; raise --limit", found.total);

@@ -73,20 +73,28 @@ impl ConditionFlags {
     }
 }
 
-/// Sends it in the trace that `TRACEPARENT` names; without one, in a new trace if somebody gets that.
 async fn written(context: &Context, write: Write, flags: &WriteFlags) -> Result<Written, Error> {
     let write = flags.apply(write);
+    let send = |trace: Option<String>| match trace {
+        Some(trace) => write.traceparent(trace).send(),
+        None => write.send(),
+    };
+    traced(context, send).await
+}
+
+/// Calls `send` with the trace that `TRACEPARENT` names; without one, with a new trace if traces are exported.
+pub async fn traced<F: Future<Output = Result<Written, Error>>>(
+    context: &Context,
+    send: impl FnOnce(Option<String>) -> F,
+) -> Result<Written, Error> {
     let caller = std::env::var("TRACEPARENT").ok();
     let caller = caller.as_deref().and_then(TraceContext::parse);
     let span = context.tracer.begin("request", Kind::Client, caller);
     let Some(span) = span else {
         // The nodes may add to a trace of which this command tells nobody.
-        return match caller {
-            Some(caller) => write.traceparent(caller.to_string()).await,
-            None => write.await,
-        };
+        return send(caller.map(|caller| caller.to_string())).await;
     };
-    let answer = write.traceparent(span.context().to_string()).await;
+    let answer = send(Some(span.context().to_string())).await;
     match &answer {
         Ok(written) => span.tell(
             "understudy.request_id",
@@ -125,8 +133,13 @@ pub async fn send_all(
         Ok(written) => written,
         Err(error) => return Err(failed(context.output, what, &error)),
     };
-    let exit = told(context.output, &written)?;
-    if context.output == Output::Table && !written.results().is_empty() {
+    print_results(context.output, &written)
+}
+
+/// Prints the outcome, and in a table also the result of every operation.
+pub fn print_results(output: Output, written: &Written) -> CommandResult {
+    let exit = told(output, written)?;
+    if output == Output::Table && !written.results().is_empty() {
         let mut rows = Rows::new(["OPERATION", "RESULT"]);
         for (index, result) in written.results().iter().enumerate() {
             rows.row([index.to_string(), result_text(result)]);

@@ -71,10 +71,11 @@ pub(super) async fn decide(
                 let (namespace, choice) = (&decision.namespace, &decision.choice);
                 format!("decide conflict {id} of namespace {namespace}: {choice}")
             });
-            let written = write(&cluster.client, &decision, &conflict, request).await;
+            let (written, ahead) = write(&cluster.client, &decision, &conflict, request).await;
             who.ended(|| outcome(&written));
             match written {
                 Ok(written) if written.applied() => {}
+                _ if ahead > 0 => return Err(partly_taken(&this, ahead)),
                 Ok(_) => return Err(changed(&this)),
                 Err(error) => return Err(failed(&this, &error)),
             }
@@ -93,23 +94,22 @@ pub(super) async fn decide(
     Ok(Redirect::to(&there).into_response())
 }
 
+/// Returns the result of the last request, and the number of objects that earlier requests wrote.
 async fn write(
     client: &Client,
     decision: &Decision,
     conflict: &Conflict,
     request: RequestId,
-) -> Result<Written, Error> {
-    let session = client.resume_session(request.client, request.sequence.0);
+) -> (Result<Written, Error>, usize) {
+    // Further requests of a large decision need ids that no earlier submission of this form has used.
+    let session = client.new_session();
     let namespace = session.namespace(&decision.namespace);
-    let ops = match decision.choice.as_str() {
-        "take" => conflict.cut_off_ops().unwrap_or_default(),
-        _ => Vec::new(),
-    };
-    namespace
-        .decide(conflict)
-        .wire(ops, [])
-        .request_id(request)
-        .await
+    let taken = namespace
+        .take(conflict)
+        .filter(|_| decision.choice == "take");
+    let chosen = taken.unwrap_or_else(|| namespace.keep(conflict));
+    let mut chosen = chosen.request_id(request);
+    (chosen.send().await, chosen.written_ahead())
 }
 
 fn outcome(written: &Result<Written, Error>) -> Outcome {
@@ -140,6 +140,13 @@ async fn was_taken(
 fn changed(this: &Page) -> Response {
     let why = "Something changed since the page was made, so nothing was decided. Open the conflict again.";
     told(this, StatusCode::CONFLICT, why)
+}
+
+fn partly_taken(this: &Page, written: usize) -> Response {
+    let why = format!(
+        "The conflict needs several requests, and one of them failed after {written} objects were written. Open the conflict again: taking it again applies nothing twice."
+    );
+    told(this, StatusCode::CONFLICT, &why)
 }
 
 fn failed(this: &Page, error: &Error) -> Response {

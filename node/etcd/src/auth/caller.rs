@@ -93,10 +93,14 @@ impl Ranges {
     }
 
     pub fn cover(&self, keys: &Keys) -> bool {
+        self.end_of(keys).is_some()
+    }
+
+    /// The end of the range that covers the keys. `None`: no range does.
+    pub fn end_of(&self, keys: &Keys) -> Option<&Bytes> {
         let (from, to) = keys.bounds();
         let after = self.0.partition_point(|(first, _)| *first <= from);
-        self.0[..after]
-            .last()
-            .is_some_and(|(_, end)| from < *end && to <= *end)
+        let (_, end) = self.0[..after].last()?;
+        (from < *end && to <= *end).then_some(end)
     }
 }

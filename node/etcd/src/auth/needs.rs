@@ -7,11 +7,15 @@ use crate::messages::command::Kind;
 use crate::messages::etcdserverpb::alarm_request::AlarmAction;
 use crate::messages::etcdserverpb::request_op::Request;
 use crate::messages::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
-use crate::namespace::{Keys, attached_keys};
+use crate::namespace::{Keys, attached_key, attached_keys};
 use crate::refusal::{self, Stop};
 use crate::state::Working;
 use bytes::Bytes;
 use std::collections::BTreeSet;
+use understudy_proto::limits::COMPUTED_OBJECTS_MAX;
+
+/// Keys of a lease that are read at a time to check permissions. Most leases have fewer.
+const KEYS_PER_CHECK: usize = 16;
 
 /// Who asks, if he may.
 pub fn check(state: &mut Working<'_>, shown: &Shown, asked: &Kind) -> Result<Caller, Stop> {
@@ -102,11 +106,31 @@ fn may_run(user: &Limited, asked: &TxnRequest, leases: &mut BTreeSet<i64>) -> bo
         .all(|each| may_read(user, &each.key, &each.range_end))
 }
 
-/// Whether all keys of the lease are among these.
+/// Whether all keys of the lease are among these. A lease can have more keys than a request may read, so the check skips the rest of
+/// each permitted range that it has reached.
 fn cover_lease(state: &mut Working<'_>, ranges: &Ranges, lease: i64) -> Result<bool, Stop> {
-    let (from, to, head) = attached_keys(lease);
-    let attached = state.own_range(&from, &to)?;
-    Ok(attached
-        .iter()
-        .all(|(key, _)| ranges.cover(&Keys::One(key.slice(head..)))))
+    let (mut from, to, head) = attached_keys(lease);
+    let mut page = KEYS_PER_CHECK;
+    loop {
+        let (attached, are_all) = match page <= COMPUTED_OBJECTS_MAX {
+            true => state.own_first(&from, &to, page, usize::MAX)?,
+            false => {
+                let rest = state.own_range(&from, &to)?.into_iter();
+                (rest.map(|(key, _)| key).collect(), true)
+            }
+        };
+        for key in &attached {
+            let Some(end) = ranges.end_of(&Keys::One(key.slice(head..))) else {
+                return Ok(false);
+            };
+            from = attached_key(lease, end);
+        }
+        if are_all || from >= to {
+            return Ok(true);
+        }
+        if attached.is_empty() {
+            // Keys whose deletion is not durable yet have filled the page.
+            page *= 4;
+        }
+    }
 }

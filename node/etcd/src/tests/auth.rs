@@ -140,3 +140,41 @@ fn a_transaction_gives_nothing_that_its_operations_would_not() {
         is_refused(&mut shard, nested(put), refusal::PERMISSION_DENIED);
     }
 }
+
+#[test]
+fn a_user_revokes_a_lease_only_if_permitted_to_write_all_its_keys() {
+    let mut shard = with_users();
+    shows(&mut shard, "", "root", 0);
+    for (key, range_end) in [("b", "c"), ("d", "e")] {
+        let perm = Some(Permission {
+            perm_type: Type::Write.into(),
+            key: key.into(),
+            range_end: range_end.into(),
+        });
+        let name = "writer".to_string();
+        let grant = pb::AuthRoleGrantPermissionRequest { name, perm };
+        is_answered(&mut shard, auth(Auth::RoleGrantPermission(grant)));
+    }
+    // The key `c` lies between the ranges, behind more keys than one check reads.
+    for (id, between) in [(1, "c"), (2, "e"), (3, "a")] {
+        shows(&mut shard, "", "root", 0);
+        is_answered(
+            &mut shard,
+            Kind::Grant(pb::LeaseGrantRequest { id, ttl: 60 }),
+        );
+        let keys = (0..50).flat_map(|number| [format!("b{number}"), format!("d{number}")]);
+        for key in keys.chain([between.to_string()]) {
+            let put = pb::PutRequest {
+                lease: id,
+                ..put(&key, "v")
+            };
+            is_answered(&mut shard, Kind::Put(put));
+        }
+        shows(&mut shard, "", "ann", 0);
+        let revoke = Kind::Revoke(pb::LeaseRevokeRequest { id });
+        match between {
+            "a" => is_answered(&mut shard, revoke),
+            _ => is_refused(&mut shard, revoke, refusal::PERMISSION_DENIED),
+        }
+    }
+}

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::{
     COMPONENT_NAME_BYTES_MAX, KEY_BYTES_MAX, NAME_BYTES_MAX, OPS_PER_REQUEST_MAX,
-    REQUEST_BYTES_MAX, VALUE_BYTES_MAX,
+    REQUEST_BYTES_MAX, RESOLUTION_OPS_MAX, VALUE_BYTES_MAX,
 };
 use understudy_proto::shard_of_key::shard_index;
 use understudy_proto::v1;
@@ -89,7 +89,7 @@ pub fn to_resolution(
     let shard_index = asked_shard.filter(|index| *index < shards);
     let shard_index = shard_index.ok_or_else(wrong)?;
     // As many as the request that was cut off could have, and a condition for each of its objects.
-    let (ops, preconditions) = to_lists(ops, preconditions, 2 * OPS_PER_REQUEST_MAX)?;
+    let (ops, preconditions) = to_lists(ops, preconditions, RESOLUTION_OPS_MAX)?;
     let keys = ops
         .iter()
         .map(Op::key)

@@ -55,7 +55,7 @@ pub trait Functions {
     ) -> Result<Computed, Failure>;
 }
 
-/// The state that the request meets, with all that was logged before it. Each failure ends the request: functions pass it on.
+/// The state that the request meets, with all that was logged before it. Functions pass failures on, but may stop early at `TooLarge`.
 pub trait State {
     /// Where its record will stand.
     fn next(&self) -> LogPosition;

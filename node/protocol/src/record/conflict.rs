@@ -301,10 +301,11 @@ pub struct ConflictBody {
 impl ConflictBody {
     /// `before`: what stands under the conflict's key.
     pub fn new(
-        conflict: Conflict,
+        mut conflict: Conflict,
         replaced: Option<DedupEntry>,
         before: Option<&Object>,
     ) -> ConflictBody {
+        conflict.abridge(replaced.as_ref());
         let old = before
             .and_then(|object| object.component(b""))
             .map(|component| (component.value.clone(), component.pair));
@@ -328,7 +329,8 @@ impl ConflictBody {
     }
 
     /// The conflict that nobody is asked about.
-    pub fn discarded(conflict: Conflict, replaced: Option<DedupEntry>) -> ConflictBody {
+    pub fn discarded(mut conflict: Conflict, replaced: Option<DedupEntry>) -> ConflictBody {
+        conflict.abridge(replaced.as_ref());
         ConflictBody {
             id: conflict.request().id,
             replaced,
@@ -378,7 +380,12 @@ impl ConflictBody {
             if conflict.request().id != id {
                 return Err(Malformed("a discarded record under another request's id"));
             }
-            return Ok(ConflictBody::discarded(conflict, replaced));
+            return Ok(ConflictBody {
+                id,
+                replaced,
+                change: None,
+                conflict,
+            });
         }
         let change = ObjectChange::decode(&OperationValues::new(&[]), reader)?;
         let conflict = match &change.components[..] {

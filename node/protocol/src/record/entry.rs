@@ -25,7 +25,7 @@
 
 use crate::codec::{Malformed, Put, Reader};
 use crate::outcome::is_given;
-use crate::request::{Op, decode_content};
+use crate::request::{Op, decode_content, has_short_form};
 use bytes::{BufMut, Bytes};
 use understudy_proto::{Epoch, LogPosition, ShardId, Version};
 
@@ -201,7 +201,7 @@ impl EncodedRecord {
         let end = self.bytes.len().checked_sub(TAIL)?;
         let body = self.bytes.get(HEAD..end).map(|_| HEAD..end)?;
         let mut reader = Reader::new(self.bytes.slice(body));
-        let mut reads = false;
+        let (mut reads, mut is_small) = (false, false);
         let mut read = |reader: &mut Reader| -> Result<(u64, usize), Malformed> {
             reader.log_position()?;
             reader.log_position()?;
@@ -210,13 +210,14 @@ impl EncodedRecord {
             let from = end - reader.remaining();
             reader.request_id()?;
             reader.u64()?;
-            let (ops, _) = decode_content(reader)?;
+            let (ops, preconditions) = decode_content(reader)?;
+            is_small = has_short_form(&ops, &preconditions);
             reads = ops.iter().any(|op| matches!(op, Op::Get { .. }));
             Ok((time_ms, from))
         };
         let (time_ms, from) = read(&mut reader).ok()?;
         let upto = end - reader.remaining();
-        if is_given(&mut reader, reads) {
+        if !is_small || is_given(&mut reader, reads) {
             return None;
         }
         Some((time_ms, self.bytes.slice(from..upto)))

@@ -17,6 +17,7 @@
 //!
 //! `tests/record_format.rs` pins the bytes. A change of any byte needs a new format number, and a reader for the old one.
 
+mod abridge;
 pub mod change;
 pub mod conflict;
 mod entry;

@@ -27,9 +27,9 @@
 use super::entry::{EncodedRecord, Format};
 use crate::codec::{Malformed, Put, Reader};
 use crate::object::Object;
-use crate::request::{Request, decode_content};
+use crate::request::{Request, decode_content, has_short_form};
 use bytes::{BufMut, Bytes};
-use understudy_proto::limits::{OPS_PER_REQUEST_MAX, RECORD_BYTES_MAX};
+use understudy_proto::limits::RECORD_BYTES_MAX;
 use understudy_proto::{LogPosition, Sequence};
 
 /// One record on its way.
@@ -66,10 +66,9 @@ pub struct Operation {
 }
 
 impl Operation {
-    /// As every request that a primary takes: a resolution of a conflict has twice the operations, and a condition for each.
+    /// Whether a copy runs it. The record of a larger request, which resolves a large conflict, is always sent whole.
     pub fn is_within_limits(&self) -> bool {
-        let most = 2 * OPS_PER_REQUEST_MAX;
-        self.request.ops.len() <= most && self.request.preconditions.len() <= most
+        has_short_form(&self.request.ops, &self.request.preconditions)
     }
 }
 

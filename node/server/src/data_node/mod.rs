@@ -80,6 +80,7 @@ use understudy_ports::wire::manager_calls::RegisterResponse;
 use understudy_proto::Revision;
 use understudy_proto::limits::{
     DELTA_RECORDS_MIN, DELTA_SCANS_MAX, INTERNAL_MESSAGE_BYTES_MAX, PUBLIC_MESSAGE_BYTES_MAX,
+    REQUEST_LOG_RESPONSE_BYTES_MAX,
 };
 use understudy_proto::v1::backup_server::BackupServer as BackupService;
 use understudy_proto::v1::distribution_server::DistributionServer as DistributionService;
@@ -524,7 +525,7 @@ fn add_public(routes: &mut RoutesBuilder, node: &Arc<Node>) {
         .add_service(
             RequestLogService::new(RequestLogServer::new(node.clone()))
                 .max_decoding_message_size(limit)
-                .max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX),
+                .max_encoding_message_size(REQUEST_LOG_RESPONSE_BYTES_MAX),
         )
         .add_service(
             BackupService::new(BackupServer::new(node.clone()))

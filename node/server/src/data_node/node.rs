@@ -33,7 +33,9 @@ use understudy_ports::connector::LARGE_REQUEST_BYTES;
 use understudy_ports::stop::Stop;
 use understudy_ports::traces::Tracer;
 use understudy_proto::failure::{Advice, Applied, Failure, Reason};
-use understudy_proto::limits::{INTERNAL_MESSAGE_BYTES_MAX, NAME_BYTES_MAX};
+use understudy_proto::limits::{
+    INTERNAL_MESSAGE_BYTES_MAX, NAME_BYTES_MAX, REQUEST_LOG_RESPONSE_BYTES_MAX,
+};
 use understudy_proto::no_answer::{cause, never_connected};
 use understudy_proto::v1::distribution_client::DistributionClient;
 use understudy_proto::v1::objects_client::ObjectsClient;
@@ -361,7 +363,7 @@ pub(super) fn distribution_client(channel: Channel) -> DistributionClient<Channe
 }
 
 pub(super) fn request_log_client(channel: Channel) -> RequestLogClient<Channel> {
-    RequestLogClient::new(channel).max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX)
+    RequestLogClient::new(channel).max_decoding_message_size(REQUEST_LOG_RESPONSE_BYTES_MAX)
 }
 
 /// The answer of the node that a call was passed on to. Whatever is not its own word is *unknown*, unless no connection was made.

@@ -3,6 +3,7 @@
 mod bad_input;
 mod follow;
 mod http2;
+mod long_lists;
 mod new_namespace;
 mod readers;
 mod usage;

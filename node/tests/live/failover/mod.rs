@@ -4,6 +4,7 @@ mod agent;
 pub mod conflicts;
 mod forced;
 mod in_sync;
+mod large_conflicts;
 mod orphans;
 mod process_faults;
 mod stopped;

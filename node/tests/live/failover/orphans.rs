@@ -1,7 +1,7 @@
 //! The list of orphans has the writes that a failover cut off, and no fence: that bears the id of a request which never came.
 
 use super::conflicts::name_of;
-use crate::{real, serving};
+use crate::{asked, real, serving};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use understudy_ports::wire;
@@ -10,6 +10,7 @@ use understudy_proto::v1::{GetOutcomeRequest, NamespacePolicy};
 use understudy_tools::local_cluster::MemberRole;
 
 const NODES: u16 = 3;
+const LARGE_WRITES: usize = 8;
 const PATIENCE: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -47,6 +48,12 @@ async fn a_fence_that_was_cut_off_is_not_listed_as_a_write() {
     let fenced = log.get_outcome(fence).await.unwrap().into_inner();
     assert!(fenced.reasons[0].contains("not every copy"), "{fenced:?}");
     let written = orders.put("x", "cut off").await.unwrap();
+    // Together these records are larger than one response.
+    let mut expected = vec![Some(wire::request_id(written.request_id))];
+    for _ in 0..LARGE_WRITES {
+        let large = orders.put("large", vec![b'v'; 1_000_000]).await.unwrap();
+        expected.push(Some(wire::request_id(large.request_id)));
+    }
     cluster.kill(&primary).await.unwrap();
     for other in &others {
         cluster.restart(other).unwrap();
@@ -65,7 +72,20 @@ async fn a_fence_that_was_cut_off_is_not_listed_as_a_write() {
         assert!(began.elapsed() < PATIENCE, "the write did not come back");
         sleep(Duration::from_millis(100)).await;
     }
-    let orphans = orders.orphans().await.unwrap().orphans.into_iter();
-    let listed: Vec<_> = orphans.map(|it| it.record.unwrap().request_id).collect();
-    assert_eq!(listed, [Some(wire::request_id(written.request_id))]);
+    let first = orders.orphans().await.unwrap();
+    assert!(first.more && !first.orphans.is_empty());
+    let (mut pages, mut listed) = (orders.orphans().pages(), Vec::new());
+    while let Some(page) = pages.next_page().await.unwrap() {
+        listed.extend(
+            page.orphans
+                .into_iter()
+                .map(|it| it.record.unwrap().request_id),
+        );
+    }
+    assert_eq!(listed, expected);
+    let args = ["orphans", "-n", "orders", "-o", "json", "--limit", "3"];
+    let printed = asked::ask(&cluster.endpoints().join(","), &args, b"");
+    let printed: serde_json::Value = serde_json::from_str(&printed.stdout).unwrap();
+    assert_eq!(printed["orphans"].as_array().unwrap().len(), 3);
+    assert_eq!(printed["more"], true);
 }

@@ -7,6 +7,7 @@ mod answers;
 mod calls;
 mod failover;
 mod json;
+mod limits;
 mod lists;
 mod locks;
 mod maintenance;

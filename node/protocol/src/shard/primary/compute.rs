@@ -17,8 +17,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use understudy_proto::LogPosition;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::{
-    COMPUTED_ANSWER_BYTES_MAX, COMPUTED_BYTES_MAX, COMPUTED_OBJECTS_MAX, KEY_BYTES_MAX,
-    OPS_PER_REQUEST_MAX, REQUEST_BYTES_MAX, VALUE_BYTES_MAX,
+    COMPUTED_ANSWER_BYTES_MAX, COMPUTED_BYTES_MAX, COMPUTED_CONTENT_BYTES_MAX,
+    COMPUTED_OBJECTS_MAX, KEY_BYTES_MAX, OPS_PER_REQUEST_MAX, REQUEST_BYTES_MAX, VALUE_BYTES_MAX,
 };
 
 /// What came of a call: the answer, and the objects as they were looked at, so that nobody reads them twice.
@@ -74,7 +74,11 @@ pub fn compute(
         Ok(computed) => computed,
         Err(failure) => return Ok(Err(failure)),
     };
-    request.preconditions = conditions(state.asked, &state.seen, &ops);
+    let preconditions = conditions(state.asked, &state.seen, &ops);
+    if let Err(failure) = check_content(&ops, &preconditions) {
+        return Ok(Err(failure));
+    }
+    request.preconditions = preconditions;
     request.ops = ops;
     let seen = state.seen;
     Ok(Ok(Worked { answer, seen }))
@@ -118,6 +122,17 @@ fn check(Computed { ops, answer }: &Computed) -> Result<(), Failure> {
     Ok(())
 }
 
+/// The record holds the conditions, too. Leaving some out would hide conflicts after a failover, so the request is refused.
+fn check_content(ops: &[Op], conditions: &[Precondition]) -> Result<(), Failure> {
+    let conditions = conditions.iter().map(Precondition::size);
+    let bytes = ops.iter().map(Op::size).chain(conditions).sum();
+    if bytes > COMPUTED_CONTENT_BYTES_MAX {
+        let what = "the content that the request writes and tests";
+        return Err(Failure::too_large(what, bytes, COMPUTED_CONTENT_BYTES_MAX));
+    }
+    Ok(())
+}
+
 /// What was asked for by key and is not written, as it was found: as many as a request may have.
 fn conditions(
     mut asked: Vec<Bytes>,
@@ -155,7 +170,7 @@ impl Newest<'_> {
 
 fn too_much() -> Failure {
     let why = format!(
-        "the request would look at more than {COMPUTED_OBJECTS_MAX} objects or {COMPUTED_BYTES_MAX} bytes; let it concern fewer"
+        "the request would look at more than {COMPUTED_OBJECTS_MAX} objects or {COMPUTED_BYTES_MAX} bytes in one shard"
     );
     Failure::no(Reason::TooLarge, why).with("limit", COMPUTED_OBJECTS_MAX.to_string())
 }
@@ -166,8 +181,8 @@ impl State for Newest<'_> {
     }
 
     fn get(&mut self, key: &Bytes) -> Result<Option<Object>, Failure> {
-        self.asked.push(key.clone());
         if let Some(seen) = self.seen.get(key) {
+            self.asked.push(key.clone());
             return Ok(seen.clone());
         }
         let found = self.local.newest(self.context, key);
@@ -175,6 +190,8 @@ impl State for Newest<'_> {
         if !self.allowance.take(key, found.as_ref()) {
             return Err(too_much());
         }
+        // Only a key that was read becomes a condition: a function may continue after a failed read.
+        self.asked.push(key.clone());
         self.seen.insert(key.clone(), found.clone());
         Ok(found)
     }

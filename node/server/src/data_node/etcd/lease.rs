@@ -12,6 +12,7 @@ use understudy_etcd::messages::answer::Kind as Answered;
 use understudy_etcd::messages::command::Kind;
 use understudy_etcd::messages::etcdserverpb as pb;
 use understudy_etcd::messages::etcdserverpb::lease_server::Lease;
+use understudy_etcd::{Keys, attached_keys, to_user_key};
 use understudy_proto::LogPosition;
 use understudy_proto::failure::{Failure, Reason};
 
@@ -29,6 +30,39 @@ impl EtcdServer {
             }
             _ => Err(Status::internal("an answer of another kind")),
         }
+    }
+
+    async fn time_to_live(
+        &self,
+        asker: &Asker,
+        asked: pb::LeaseTimeToLiveRequest,
+    ) -> Result<pb::LeaseTimeToLiveResponse, Unanswered> {
+        match self.ask(asker, Kind::TimeToLive(asked)).await? {
+            (Answered::TimeToLive(mut response), at) => {
+                response.header = self.header(at);
+                Ok(response)
+            }
+            _ => Err(Unanswered::Refused(Status::internal(
+                "an answer of another kind",
+            ))),
+        }
+    }
+
+    /// For a lease with more keys than one request may read. The keys come from the lease's index, without their objects.
+    async fn time_to_live_in_pages(
+        &self,
+        asker: &Asker,
+        id: i64,
+    ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
+        let (from, to, head) = attached_keys(id);
+        let attached = self.scan(&asker.who, &Keys::Range(from, to)).await?;
+        let asked = pb::LeaseTimeToLiveRequest { id, keys: false };
+        let mut response = self.time_to_live(asker, asked).await?;
+        if response.granted_ttl > 0 {
+            let keys = attached.keys().map(|key| key.slice(head..));
+            response.keys = keys.filter_map(|key| to_user_key(&key)).collect();
+        }
+        Ok(response)
     }
 
     /// Revokes a lease or has it expire, in as many steps as that takes.
@@ -103,7 +137,18 @@ impl Lease for EtcdServer {
         &self,
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
-        answered!(self, request, TimeToLive)
+        let asker = asker(&request)?;
+        let asked = request.into_inner();
+        let response = match self.time_to_live(&asker, asked).await {
+            // The keys of a user who is not root are checked only by the primary.
+            Err(Unanswered::Failed(failure))
+                if failure.reason == Reason::TooLarge && self.check_root(&asker).await.is_ok() =>
+            {
+                self.time_to_live_in_pages(&asker, asked.id).await?
+            }
+            response => response?,
+        };
+        Ok(Response::new(response))
     }
 
     async fn lease_leases(

@@ -335,26 +335,58 @@ async fn get_here(
     shard: ShardId,
     key: Bytes,
 ) -> Result<v1::GetConflictResponse, Failure> {
-    let mut keys = vec![key.clone()];
-    let mut known = None;
+    let mut found = read(node, shard, vec![key.clone()]).await?.objects.pop();
     for _ in 0..ROUNDS {
-        let answer = read(node, shard, keys.clone()).await?;
-        let mut objects = answer.objects.into_iter();
-        let Some(object) = objects.next().flatten() else {
+        let Some(object) = found.flatten() else {
             let what = "there is no such conflict; it may be resolved";
             return Err(Failure::no(Reason::NotFound, what));
         };
         let conflict = decode(&key, &object).map_err(|error| store_failure(&error))?;
-        if known == Some(object.last) {
-            return shown(&conflict, object.last.pair, objects.collect());
+        // The conflict is read again after its objects, and together with them if one read holds all.
+        let mut keys = keys_of(&conflict);
+        keys.push(key.clone());
+        let (mut objects, left_out) = read_all(node, shard, &keys).await?;
+        found = objects.pop();
+        if matches!(&found, Some(Some(again)) if again.last == object.last) {
+            return shown(&conflict, object.last.pair, objects, left_out);
         }
-        // Which objects it is about is known now: they are read together with it.
-        known = Some(object.last);
-        keys.truncate(1);
-        keys.extend(keys_of(&conflict));
     }
     let what = "the conflict changes while it is read; ask again";
     Err(Failure::no(Reason::Overloaded, what))
+}
+
+/// Reads the keys in as few reads as their size allows. True: the objects are too large to show, so all but the conflict have lost
+/// their components.
+async fn read_all(
+    node: &Node,
+    shard: ShardId,
+    keys: &[Bytes],
+) -> Result<(Vec<Option<Object>>, bool), Failure> {
+    let mut objects: Vec<Option<Object>> = Vec::with_capacity(keys.len());
+    let (mut batch, mut bytes, mut stripped) = (keys.len(), 0, 0);
+    while objects.len() < keys.len() {
+        let rest = &keys[objects.len()..];
+        let some = &rest[..batch.min(rest.len())];
+        let answer = match read(node, shard, some.to_vec()).await {
+            Err(failure) if failure.reason == Reason::TooLarge && some.len() > 1 => {
+                batch = some.len() / 2;
+                continue;
+            }
+            answer => answer?,
+        };
+        let before = objects.len();
+        objects.extend(answer.objects);
+        let upto = objects.len().min(keys.len() - 1);
+        let new = objects[before..upto].iter().flatten();
+        bytes += new.map(size).sum::<usize>();
+        if bytes > CONFLICT_VALUES_BYTES_MAX {
+            for object in objects[stripped..upto].iter_mut().flatten() {
+                object.components = Vec::new();
+            }
+            stripped = upto;
+        }
+    }
+    Ok((objects, bytes > CONFLICT_VALUES_BYTES_MAX))
 }
 
 async fn read(node: &Node, shard: ShardId, keys: Vec<Bytes>) -> Result<ReadAnswer, Failure> {
@@ -369,21 +401,15 @@ fn shown(
     conflict: &Conflict,
     pair: LogPosition,
     objects: Vec<Option<Object>>,
+    left_out: bool,
 ) -> Result<v1::GetConflictResponse, Failure> {
-    let bytes: usize = objects.iter().flatten().map(size).sum();
-    let left_out = bytes > CONFLICT_VALUES_BYTES_MAX;
     let changes = conflict.request().changes.iter().zip(&conflict.stands);
     let named = changes.filter(|(change, _)| !is_reserved(&change.key));
     let here = named.zip(objects).map(|((change, stood), object)| Here {
         key: change.key.clone(),
         stood: stood.map(|last| wire::log_position(last.pair)),
         left_out: left_out && object.is_some(),
-        object: object.map(|mut object| {
-            if left_out {
-                object.components.clear();
-            }
-            wire::object(&change.key, object)
-        }),
+        object: object.map(|object| wire::object(&change.key, object)),
     });
     let record = log_record(&conflict.cut_off.encode()).map_err(|error| store_failure(&error))?;
     Ok(v1::GetConflictResponse {
@@ -394,9 +420,9 @@ fn shown(
     })
 }
 
+/// A lower bound of the object's size in a response: an empty component takes room, too.
 fn size(object: &Object) -> usize {
-    let components = object.components.iter();
-    components.map(|c| c.name.len() + c.value.size()).sum()
+    object.size() + 8 * object.components.len()
 }
 
 #[cfg(test)]

@@ -3,10 +3,13 @@
 //! Fences are left out: one would look like the request whose id it bears, with a condition that failed.
 
 use crate::data_node::node::{Node, OTHERS_LIMIT, forwarded, store_failure};
+use prost::Message;
 use understudy_ports::wire;
 use understudy_ports::wire::log_record::log_record;
 use understudy_proto::failure::Failure;
-use understudy_proto::{ShardId, v1};
+use understudy_proto::limits::{ORPHANS_PAGE_BYTES_MAX, RECORD_BYTES_MAX};
+use understudy_proto::v1::list_orphans_response::Orphan as Listed;
+use understudy_proto::{LogPosition, NodeId, ShardId, v1};
 use understudy_protocol::fence::is_about_fence;
 use understudy_protocol::record::Record;
 use understudy_protocol::shard::{ReadLevel, branch};
@@ -19,67 +22,136 @@ const MOST: usize = 10_000;
 /// Bytes of them that are read at a time.
 const READ_BYTES: usize = 256 * 1024;
 
+/// A response that is being filled. It always takes a first orphan, and none after one that did not fit.
+struct Page {
+    response: v1::ListOrphansResponse,
+    limit: usize,
+    bytes_left: usize,
+    is_full: bool,
+}
+
+impl Page {
+    fn new(asked: &v1::ListOrphansRequest) -> Page {
+        Page {
+            response: v1::ListOrphansResponse::default(),
+            limit: match asked.limit as usize {
+                0 => DEFAULT,
+                limit => limit.min(MOST),
+            },
+            bytes_left: match asked.in_pages {
+                true => ORPHANS_PAGE_BYTES_MAX,
+                false => RECORD_BYTES_MAX,
+            },
+            is_full: false,
+        }
+    }
+
+    fn push(&mut self, orphan: Listed) {
+        let (bytes, count) = (orphan.encoded_len(), self.response.orphans.len());
+        self.is_full |= count == self.limit || (count > 0 && bytes > self.bytes_left);
+        self.response.more |= self.is_full;
+        if !self.is_full {
+            self.bytes_left = self.bytes_left.saturating_sub(bytes);
+            self.response.orphans.push(orphan);
+        }
+    }
+}
+
+/// Where the list of a node continues: after this record of this shard.
+fn position(asked: &v1::ListOrphansRequest, node: NodeId) -> Option<(ShardId, LogPosition)> {
+    let after = asked.after.iter().find(|after| after.node == node.0)?;
+    Some((ShardId(after.shard), wire::to_log_position(after.pair)))
+}
+
 pub(super) async fn list(
     node: &Node,
     asked: v1::ListOrphansRequest,
 ) -> Result<v1::ListOrphansResponse, Failure> {
-    let limit = match asked.limit as usize {
-        0 => DEFAULT,
-        limit => limit.min(MOST),
-    };
     let wanted = match asked.namespace.as_str() {
         "" => None,
         name => Some(node.new_namespace(name).await?),
     };
-    let mut response = at_this_node(node, wanted.as_deref(), limit).await?;
-    if !asked.local_only {
-        let others = node.others();
-        let asking = others.iter().map(|other| {
-            let request = v1::ListOrphansRequest {
-                local_only: true,
-                ..asked.clone()
-            };
-            async move {
-                let mut client = node.request_log_client(*other)?;
-                forwarded(OTHERS_LIMIT, client.list_orphans(request)).await
-            }
-        });
-        let answers = futures::future::join_all(asking).await;
-        for (other, answer) in others.iter().zip(answers) {
-            match answer {
-                Ok(answer) => {
-                    response.orphans.extend(answer.orphans);
-                    response.more |= answer.more;
-                }
-                Err(_) => response.unreachable_nodes.push(other.0),
-            }
-        }
+    let mut page = Page::new(&asked);
+    let after = position(&asked, node.me.node);
+    at_this_node(node, wanted.as_deref(), after, &mut page).await?;
+    if asked.local_only {
+        return Ok(page.response);
     }
-    response.more |= response.orphans.len() > limit;
-    response.orphans.truncate(limit);
-    Ok(response)
+    let others = node.others();
+    let asking = others.iter().map(|other| {
+        let request = v1::ListOrphansRequest {
+            local_only: true,
+            ..asked.clone()
+        };
+        async move {
+            let mut client = node.request_log_client(*other)?;
+            forwarded(OTHERS_LIMIT, client.list_orphans(request)).await
+        }
+    });
+    let answers = futures::future::join_all(asking).await;
+    for (other, answer) in others.iter().zip(answers) {
+        let Ok(answer) = answer else {
+            page.response.unreachable_nodes.push(other.0);
+            continue;
+        };
+        // A node of an earlier version always begins with its first orphan.
+        let after = position(&asked, *other);
+        let is_new = |orphan: &Listed| {
+            let record = orphan.record.as_ref();
+            record.map(|it| (ShardId(it.shard), wire::to_log_position(it.pair))) > after
+        };
+        for orphan in answer.orphans.into_iter().filter(is_new) {
+            page.push(orphan);
+        }
+        page.response.more |= answer.more;
+    }
+    Ok(page.response)
 }
 
 async fn at_this_node(
     node: &Node,
     wanted: Option<&Namespace>,
-    limit: usize,
-) -> Result<v1::ListOrphansResponse, Failure> {
-    let shards: Vec<ShardId> = match wanted {
+    after: Option<(ShardId, LogPosition)>,
+    page: &mut Page,
+) -> Result<(), Failure> {
+    let mut shards: Vec<ShardId> = match wanted {
         Some(namespace) => namespace.shard_ids().collect(),
         None => {
             let reading = node.read_store(|database| database.shards());
             reading.await?.map_err(|error| store_failure(&error))?
         }
     };
-    let mut response = v1::ListOrphansResponse::default();
+    shards.sort_unstable();
+    shards.retain(|shard| after.is_none_or(|(first, _)| *shard >= first));
     for shard in shards {
-        let room = limit + 1 - response.orphans.len();
-        // A copy that has no contents at the moment cannot tell where the branches part.
-        let log = node.host.view(shard, ReadLevel::Any).await;
-        let log = log.ok().map(|view| view.log);
-        for orphan in orphans_of(node, shard, room, |record| !is_about_fence(record)).await? {
-            response.orphans.push(v1::list_orphans_response::Orphan {
+        let after = after.filter(|(first, _)| *first == shard);
+        of_shard(node, shard, after.map(|(_, pair)| pair), page).await?;
+        if page.is_full {
+            break;
+        }
+    }
+    Ok(())
+}
+
+async fn of_shard(
+    node: &Node,
+    shard: ShardId,
+    mut after: Option<LogPosition>,
+    page: &mut Page,
+) -> Result<(), Failure> {
+    // A copy that has no contents at the moment cannot tell where the branches part.
+    let log = node.host.view(shard, ReadLevel::Any).await;
+    let log = log.ok().map(|view| view.log);
+    loop {
+        let reading = node.read_store(move |database| database.orphans(shard, after, READ_BYTES));
+        let read = reading.await?.map_err(|error| store_failure(&error))?;
+        after = read.items.last().map(|orphan| orphan.record.pair);
+        for orphan in read.items {
+            let record = decode(&orphan).map_err(|error| store_failure(&error))?;
+            if is_about_fence(&record) {
+                continue;
+            }
+            page.push(Listed {
                 node: node.me.node.0,
                 record: Some(log_record(&orphan.record).map_err(|error| store_failure(&error))?),
                 cut: log.as_ref().map(|log| {
@@ -89,13 +161,16 @@ async fn at_this_node(
                 }),
             });
         }
-        if response.orphans.len() > limit {
-            response.orphans.truncate(limit);
-            response.more = true;
-            break;
+        if read.done || after.is_none() || page.is_full {
+            return Ok(());
         }
     }
-    Ok(response)
+}
+
+fn decode(orphan: &Orphan) -> Result<Record, StoreError> {
+    let (record, _) = Record::decode(&orphan.record.bytes)
+        .map_err(|malformed| StoreError::Corrupt(malformed.to_string()))?;
+    Ok(record)
 }
 
 /// The orphans of a shard that fit, at most so many.
@@ -112,9 +187,7 @@ pub(super) async fn orphans_of(
             let page = database.orphans(shard, after, READ_BYTES)?;
             after = page.items.last().map(|orphan| orphan.record.pair);
             for orphan in page.items {
-                let (record, _) = Record::decode(&orphan.record.bytes)
-                    .map_err(|malformed| StoreError::Corrupt(malformed.to_string()))?;
-                if fits(&record) && found.len() < limit {
+                if fits(&decode(&orphan)?) && found.len() < limit {
                     found.push(orphan);
                 }
             }

@@ -1,0 +1,118 @@
+//! Deletes a prefix of any size, with one request for each page of a scan.
+//!
+//! Each batch is atomic, the whole deletion is not. A key that is created behind the scan's position stays, so the deletion ends even
+//! while other clients write.
+
+use super::scan::Scan;
+use crate::error::Error;
+use crate::namespace::Namespace;
+use crate::object::{OpResult, Outcome};
+use bytes::Bytes;
+use understudy_proto::failure::{Failure, Reason};
+use understudy_proto::limits::OPS_PER_REQUEST_MAX;
+
+/// The deletion of a prefix in batches.
+#[derive(Debug)]
+#[must_use = "nothing is deleted until a batch is requested"]
+pub struct DeleteBatches {
+    namespace: Namespace,
+    prefix: Bytes,
+    copies: u32,
+    /// The shards that are not scanned yet, the next one last. `None`: they are not known yet.
+    shards: Option<Vec<u32>>,
+    scan: Option<Scan>,
+    /// Keys that were scanned and not deleted yet, the next batch last.
+    batches: Vec<Vec<Bytes>>,
+}
+
+impl Namespace {
+    /// Removes every object whose key begins with the prefix, however many there are. Readers can see a part of the deletion.
+    pub fn delete_prefix_in_batches(&self, prefix: impl Into<Bytes>) -> DeleteBatches {
+        DeleteBatches {
+            namespace: self.clone(),
+            prefix: prefix.into(),
+            copies: 0,
+            shards: None,
+            scan: None,
+            batches: Vec::new(),
+        }
+    }
+}
+
+impl DeleteBatches {
+    /// Each batch waits until this many secondaries have it on disk.
+    pub fn copies(mut self, copies: u32) -> DeleteBatches {
+        self.copies = copies;
+        self
+    }
+
+    /// Deletes all remaining batches, and returns the number of their objects.
+    pub async fn all(mut self) -> Result<u64, Error> {
+        let mut deleted = 0;
+        while let Some(more) = self.next_batch().await? {
+            deleted += more;
+        }
+        Ok(deleted)
+    }
+
+    /// Deletes one batch, and returns the number of its objects; `None` after the last batch. After an error the next call
+    /// continues with the same batch.
+    pub async fn next_batch(&mut self) -> Result<Option<u64>, Error> {
+        loop {
+            let Some(keys) = self.batches.last_mut() else {
+                match self.scan_page().await? {
+                    true => continue,
+                    false => return Ok(None),
+                }
+            };
+            let write = self.namespace.transaction().copies(self.copies);
+            let write = keys
+                .iter()
+                .fold(write, |write, key| write.delete(key.clone()));
+            if let Outcome::Applied(results) = write.await?.outcome {
+                self.batches.pop();
+                let existed = results.iter().filter(|it| **it == OpResult::Existed(true));
+                return Ok(Some(existed.count() as u64));
+            }
+            // A page has at most 1 MiB with its values, so the objects have grown since the scan.
+            if keys.len() == 1 {
+                let why = format!(
+                    "the object '{}' is too large to delete",
+                    keys[0].escape_ascii()
+                );
+                return Err(Error::Invalid(Failure::no(Reason::TooLarge, why)));
+            }
+            let half = keys.split_off(keys.len() / 2);
+            self.batches.push(half);
+        }
+    }
+
+    /// Reads the next page of keys. False: all shards are scanned.
+    async fn scan_page(&mut self) -> Result<bool, Error> {
+        if self.shards.is_none() {
+            let mut shards = self.namespace.shards_of_prefix(&self.prefix).await?;
+            shards.reverse();
+            self.shards = Some(shards);
+        }
+        if self.scan.is_none() {
+            self.scan = self.shards.as_mut().and_then(Vec::pop).map(|shard| {
+                let scan = self.namespace.scan().prefix(self.prefix.clone());
+                scan.shard(shard)
+                    .keys_only()
+                    .page_size(OPS_PER_REQUEST_MAX as u32)
+            });
+        }
+        let Some(scan) = &mut self.scan else {
+            return Ok(false);
+        };
+        match scan.next_page().await? {
+            None => self.scan = None,
+            Some(page) if page.objects.is_empty() => {}
+            Some(page) => {
+                let keys = page.objects.into_iter().map(|object| object.key);
+                self.batches.push(keys.collect());
+            }
+        }
+        Ok(true)
+    }
+}

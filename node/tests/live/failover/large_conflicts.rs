@@ -1,0 +1,144 @@
+//! The largest conflicts that requests can create, in objects and in bytes, can be listed, shown and resolved.
+
+use super::conflicts::{name_of, other_node};
+use crate::{asked, real, serving};
+use bytes::Bytes;
+use serde_json::{Value, json};
+use std::time::{Duration, Instant};
+use tokio::time::sleep;
+use understudy_client::{Client, Conflict, Namespace};
+use understudy_proto::v1::NamespacePolicy;
+use understudy_tools::local_cluster::{LocalCluster, bulk_load};
+
+const TIMEOUT: Duration = Duration::from_secs(90);
+const VALUE_BYTES: usize = 1_040_000;
+
+fn command(cluster: &LocalCluster, args: &[&str]) -> Value {
+    let args = [args, &["-n", "orders", "-o", "json"]].concat();
+    let ended = asked::ask(&cluster.endpoints().join(","), &args, b"");
+    assert_eq!(ended.status, 0, "{args:?}: {}", ended.stderr);
+    serde_json::from_str(&ended.stdout).unwrap()
+}
+
+fn key(prefix: &str, number: usize, digits: usize) -> Bytes {
+    format!("{prefix}{number:0digits$}").into()
+}
+
+async fn fill(orders: &Namespace, prefix: &str, count: usize, digits: usize, bytes: usize) {
+    let value = Bytes::from(vec![b'o'; bytes]);
+    let rows = (0..count).map(|number| (key(prefix, number, digits), value.clone()));
+    bulk_load::load(orders, rows).await.unwrap();
+}
+
+async fn count(orders: &Namespace, prefix: &'static str) -> usize {
+    let (mut scan, mut count) = (orders.scan().prefix(prefix).keys_only(), 0);
+    while let Some(page) = scan.next_page().await.unwrap() {
+        count += page.objects.len();
+    }
+    count
+}
+
+/// Waits for the conflict whose first key has the prefix.
+async fn conflict(orders: &Namespace, prefix: &str) -> Conflict {
+    let began = Instant::now();
+    loop {
+        let page = orders.conflicts().next_page().await.unwrap().unwrap();
+        let mut listed = page.conflicts.iter();
+        if let Some(found) = listed.find(|it| it.keys[0].starts_with(prefix.as_bytes())) {
+            return orders.conflict(found.id).await.unwrap();
+        }
+        assert!(began.elapsed() < TIMEOUT, "no conflict about {prefix}");
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// Creates five conflicts.
+async fn cut_off_large_writes(cluster: &mut LocalCluster, client: &Client) {
+    let orders = client.namespace("orders");
+    fill(&orders, "many/", 10_000, 5, 1).await;
+    fill(&orders, "heavy/", 8, 1, VALUE_BYTES).await;
+    fill(&orders, "long/", 1_000, 4_000, 4_100).await;
+    fill(&orders, "grown/", 24, 2, 1).await;
+    fill(&orders, "mixed/", 4, 1, VALUE_BYTES).await;
+    let last = orders.put("last", "").copies(1).await.unwrap();
+    assert_eq!(last.copies_durable, 1);
+    let primary = name_of(cluster, client, last.primary.0).await;
+    let other = other_node(cluster, &primary);
+    cluster.kill(&other).await.unwrap();
+
+    for prefix in ["many/", "heavy/", "long/", "grown/"] {
+        assert!(orders.delete_prefix(prefix).await.unwrap() > 0);
+    }
+    let puts = (0..4).fold(orders.transaction(), |write, number| {
+        write.put(key("mixed/", number, 1), vec![b'n'; VALUE_BYTES])
+    });
+    assert!(puts.add("mixed/total", "", 5).await.unwrap().applied());
+
+    cluster.kill(&primary).await.unwrap();
+    cluster.restart(&other).unwrap();
+    cluster.wait_member_ready(&other, TIMEOUT).await.unwrap();
+    fill(&orders, "many/", 1, 5, 2).await;
+    fill(&orders, "heavy/", 1, 1, VALUE_BYTES + 8_000).await;
+    fill(&orders, "long/", 1, 4_000, 2).await;
+    // Together these objects are larger than a read, and than a record.
+    fill(&orders, "grown/", 24, 2, VALUE_BYTES).await;
+    orders.add("mixed/total", "", 1).await.unwrap();
+    cluster.restart(&primary).unwrap();
+    cluster.wait_member_ready(&primary, TIMEOUT).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn the_largest_conflicts_are_shown_and_resolved() {
+    let (mut cluster, _folder) = real::cluster(1, 2, &[]).await;
+    let client = serving::client(&cluster, TIMEOUT).await;
+    let policy = NamespacePolicy {
+        shards: 1,
+        copies: 2,
+        ..NamespacePolicy::default()
+    };
+    serving::create(&client, 2, "orders", policy).await;
+    cut_off_large_writes(&mut cluster, &client).await;
+    let orders = client.namespace("orders");
+
+    // Many small objects still fit into one request.
+    let many = conflict(&orders, "many/").await;
+    let id = many.id.to_string();
+    let shown = command(&cluster, &["conflicts", "show", &id]);
+    assert_eq!(shown["here"].as_array().unwrap().len(), 10_000);
+    let state = shown["state"].as_str().unwrap();
+    assert!(state.len() < 100);
+    let taken = command(
+        &cluster,
+        &["conflicts", "resolve", &id, "--take", "--shown", state],
+    );
+    assert_eq!(taken["results"].as_array().unwrap().len(), 10_001);
+    assert_eq!(count(&orders, "many/").await, 0);
+
+    let id = conflict(&orders, "long/").await.id.to_string();
+    command(&cluster, &["conflicts", "resolve", &id, "--keep"]);
+    assert_eq!(count(&orders, "long/").await, 1_000);
+
+    for prefix in ["heavy/", "grown/"] {
+        let id = conflict(&orders, prefix).await.id.to_string();
+        command(&cluster, &["conflicts", "resolve", &id, "--take"]);
+        assert_eq!(count(&orders, prefix).await, 0);
+    }
+
+    // The addition runs once, together with the removal of the conflict.
+    let mixed = conflict(&orders, "mixed/").await;
+    let mut decision = orders.take(&mixed).unwrap();
+    assert!(decision.send().await.unwrap().applied());
+    assert_eq!(decision.written_ahead(), 4);
+    assert!(!orders.take(&mixed).unwrap().send().await.unwrap().applied());
+    let total = orders.get("mixed/total").await.unwrap().unwrap();
+    assert_eq!(total.counter(""), Some(6));
+    let object = orders.get("mixed/3").await.unwrap().unwrap();
+    assert_eq!(object.value().unwrap()[0], b'n');
+
+    assert_eq!(
+        command(&cluster, &["conflicts", "list"])["conflicts"],
+        json!([])
+    );
+    assert_eq!(cluster.stop().await, Vec::<String>::new());
+}
