@@ -86,6 +86,7 @@ stories! {
     a_full_copy_begins_at_a_commit_point_that_cannot_be_read
     a_full_disk_takes_deletes
     a_large_conflict_is_not_put_again
+    refused_writes_and_reads_expire_no_outcome
     a_conflict_stays_while_its_resolution_waits_for_consent
     nobody_is_asked_about_a_conflict_alone
     a_level_is_heard_of_by_one_copy_after_the_other
