@@ -14,6 +14,7 @@ use crate::shared::Shared;
 use std::sync::Arc;
 use std::time::Duration;
 use understudy_proto::ClientId;
+use understudy_proto::address::Endpoint;
 use understudy_proto::failure::Failure;
 
 /// A connection to a cluster. Clones share everything.
@@ -132,21 +133,12 @@ fn check_token(settings: &Settings) -> Result<(), Failure> {
 
 /// host:port of an endpoint.
 fn address(endpoint: &str, over_tls: bool) -> Result<String, Failure> {
-    let wrong = |why: &str| Failure::field("endpoints", format!("'{endpoint}': {why}"));
-    let secure = endpoint.strip_prefix("https://");
-    if secure.is_some() && !over_tls {
-        return Err(wrong(
-            "https needs a certificate of the cluster: name one with tls.cert (--tls-cert), or with a token the CA (--tls-ca)",
-        ));
+    let wrong = |why: String| Failure::field("endpoints", why);
+    let Endpoint { address, is_https } = Endpoint::parse(endpoint).map_err(wrong)?;
+    if is_https == Some(true) && !over_tls {
+        return Err(wrong(format!(
+            "'{endpoint}': https needs a certificate of the cluster: name one with tls.cert (--tls-cert), or with a token the CA (--tls-ca)"
+        )));
     }
-    let plain = endpoint.strip_prefix("http://");
-    let address = secure.or(plain).unwrap_or(endpoint);
-    let address = address.strip_suffix('/').unwrap_or(address);
-    let port = address
-        .rsplit_once(':')
-        .map(|(_, port)| port.parse::<u16>());
-    match port {
-        Some(Ok(_)) => Ok(address.to_string()),
-        _ => Err(wrong("an endpoint is http://host:port")),
-    }
+    Ok(address.to_string())
 }

@@ -4,6 +4,7 @@
 //! every bound with what happens at it, `failure` the reasons a caller can act on. `v1` is generated from the `.proto`
 //! files, with tonic stubs when the feature `grpc` is on.
 
+pub mod address;
 mod attempts;
 #[cfg(feature = "grpc")]
 pub mod codec;

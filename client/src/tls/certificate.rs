@@ -134,6 +134,15 @@ impl Certificate {
         !key.is_empty() && der.windows(key.len()).any(|part| part == key)
     }
 
+    /// Whether its issuer is exactly the subject of that CA, as a handshake requires.
+    pub fn names_issuer(&self, ca: &Certificate) -> bool {
+        fn parts(certificate: &Certificate) -> Option<Parts<'_>> {
+            Parts::of_certificate(certificate.chain.first()?)
+        }
+        let both = parts(self).zip(parts(ca));
+        both.is_some_and(|(own, ca)| own.issuer == ca.subject)
+    }
+
     /// Whether clients believe a server with it that they reach under that name or address.
     pub fn is_for(&self, host: &str) -> bool {
         let parsed = self.chain.first().map(ParsedCertificate::try_from);

@@ -3,6 +3,7 @@
 //! Everything that can be wrong with a file is told here, in one line that names it and says what to do.
 
 use super::certificate::Certificate;
+use super::private_key::parse_private_key;
 use super::revocations::{Revocations, Unusable};
 use crate::secret_file::how_to_close;
 use std::collections::BTreeSet;
@@ -98,9 +99,7 @@ impl Files {
                 how_to_close(&self.key)
             ));
         }
-        PrivateKeyDer::from_pem_slice(&read(&self.key)?).map_err(|_| {
-            format!("{path} has no private key: name the file that was made with the certificate")
-        })
+        parse_private_key(&read(&self.key)?).map_err(|why| format!("{path} {why}"))
     }
 
     pub(super) fn read_trust(&self) -> Result<Trust, String> {

@@ -13,6 +13,7 @@ mod first_words;
 mod handle;
 mod open_connection;
 mod open_connections;
+mod private_key;
 mod provider;
 mod revocations;
 #[cfg(test)]
@@ -24,6 +25,7 @@ pub use errors::why;
 pub use files::{Files, read_certificates, read_revoked};
 pub use handle::{LOOK_EVERY, Speaks, Tls};
 pub use open_connection::OpenConnection;
+pub use private_key::parse_private_key;
 
 /// As an earlier version called it.
 #[doc(hidden)]

@@ -8,6 +8,7 @@
 mod address;
 pub mod date;
 mod flags;
+mod home;
 mod layers;
 mod network;
 mod reached;
@@ -16,14 +17,16 @@ mod section;
 mod variables;
 mod words;
 
-pub use address::{is_loopback, is_unspecified, split_address};
+pub use address::{is_loopback, is_unspecified};
 pub use date::moment;
 pub use flags::SettingFlags;
+pub use home::expand_home;
 pub use layers::{Given, Layers, Loaded, Source, load};
 pub use network::Network;
 pub use reached::Reached;
 pub use relay::RelayConfig;
 pub use section::{Described, Section, described};
+pub use understudy_proto::address::{check_remote_address, split_address};
 pub use words::split_words;
 
 use address::Checks;
@@ -32,6 +35,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
+use understudy_proto::address::Endpoint;
 
 /// What is wrong with one setting, in one line that says what to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -434,6 +438,14 @@ section! {
         site: String = String::new(),
         /// How long a call may take, with all its attempts.
         deadline_ms: u64 = 10_000 => 1..=understudy_proto::limits::DEADLINE_MS_MAX,
+        /// How long an attempt may go without progress before the next server is asked. A transfer that advances may take until the deadline.
+        attempt_timeout_ms: u64 = 1_000 => 1..=understudy_proto::limits::DEADLINE_MS_MAX,
+        /// How long a new connection may take. With TLS it may take four times as long.
+        connect_timeout_ms: u64 = 500 => 1..=understudy_proto::limits::DEADLINE_MS_MAX,
+        /// Time between two pings on a connection.
+        keepalive_interval_ms: u64 = 1_000 => 25..=understudy_proto::limits::DEADLINE_MS_MAX,
+        /// A connection is closed if nothing has arrived for keepalive_interval_ms plus this time. 0: the same as attempt_timeout_ms.
+        keepalive_timeout_ms: u64 = 0 => 0..=understudy_proto::limits::DEADLINE_MS_MAX,
         /// table or json.
         output: String = "table".to_string(),
         /// A file with an access token, for a client without a certificate. The token itself can be in the variable UNDERSTUDY_TOKEN.
@@ -598,7 +610,7 @@ impl NodeConfig {
             "has to name the internal address of a manager, host:port",
         );
         for manager in &self.managers {
-            checks.bad("managers", split_address(manager).err().as_ref());
+            checks.bad("managers", check_remote_address(manager).err().as_ref());
         }
         checks.tls(&self.tls);
         checks.listen(&self.listen, self.insecure, &self.tls);
@@ -640,7 +652,7 @@ impl AgentConfig {
         let mut checks = Checks::default();
         checks.folder(&self.data_dir);
         for manager in &self.managers {
-            checks.bad("managers", split_address(manager).err().as_ref());
+            checks.bad("managers", check_remote_address(manager).err().as_ref());
         }
         let some = !self.processes.is_empty();
         checks.that(
@@ -691,6 +703,9 @@ impl ClientConfig {
             !self.endpoints.is_empty(),
             "has to name a server, http://host:port",
         );
+        for endpoint in &self.endpoints {
+            checks.bad("endpoints", Endpoint::parse(endpoint).err().as_ref());
+        }
         checks.numbers(self);
         checks.one_of("output", &self.output, &["table", "json"]);
         checks.tls_of_client(&self.tls);

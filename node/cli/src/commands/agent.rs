@@ -13,7 +13,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tonic::transport::Endpoint;
 use understudy_ports::admin::Admin;
-use understudy_ports::config::{AgentConfig, Layers, Reached, SettingFlags, load, split_address};
+use understudy_ports::config::{
+    AgentConfig, Layers, Reached, SettingFlags, check_remote_address, load,
+};
 use understudy_ports::listening::ConnectionLimits;
 use understudy_ports::process::{RoleError, Stop, bind, stopper};
 use understudy_ports::share::{Refusals, Shares};
@@ -238,7 +240,7 @@ async fn control(args: ProcessArgs, action: ProcessAction) -> CommandResult {
 
 async fn connect(args: &AskArgs) -> Result<AgentClient<tonic::transport::Channel>, CommandError> {
     let wrong = |why| CommandError::usage(format!("--agent: {why}"), "");
-    split_address(&args.agent).map_err(wrong)?;
+    check_remote_address(&args.agent).map_err(wrong)?;
     if let Some(tls) = args.tls.load()? {
         // It connects with the first call, which tells why it cannot.
         let limited = |endpoint: Endpoint| endpoint.connect_timeout(ASK_LIMIT);

@@ -27,6 +27,8 @@ pub struct ClientFlags {
     /// How long a call may take, with all its attempts [UNDERSTUDY_DEADLINE_MS; default: 10000]
     #[arg(long, value_name = "NUMBER")]
     pub deadline_ms: Option<u64>,
+    #[command(flatten)]
+    pub timeouts: TimeoutFlags,
     /// How to print [UNDERSTUDY_OUTPUT; default: table]
     #[arg(long, short = 'o', value_name = "HOW")]
     pub output: Option<Output>,
@@ -43,6 +45,41 @@ pub struct ClientFlags {
         hide_env = true
     )]
     pub config: Option<PathBuf>,
+}
+
+/// When a server counts as unresponsive.
+#[derive(Clone, Debug, Default, Args)]
+pub struct TimeoutFlags {
+    /// How long an attempt may go without progress before the next server is asked [UNDERSTUDY_ATTEMPT_TIMEOUT_MS; default: 1000]
+    #[arg(long, value_name = "NUMBER")]
+    attempt_timeout_ms: Option<u64>,
+    /// How long a new connection may take [UNDERSTUDY_CONNECT_TIMEOUT_MS; default: 500]
+    #[arg(long, value_name = "NUMBER")]
+    connect_timeout_ms: Option<u64>,
+    /// Time between two pings on a connection [UNDERSTUDY_KEEPALIVE_INTERVAL_MS; default: 1000]
+    #[arg(long, value_name = "NUMBER")]
+    keepalive_interval_ms: Option<u64>,
+    /// How long a connection may stay silent after that [UNDERSTUDY_KEEPALIVE_TIMEOUT_MS; default: the attempt timeout]
+    #[arg(long, value_name = "NUMBER")]
+    keepalive_timeout_ms: Option<u64>,
+}
+
+impl TimeoutFlags {
+    fn given(&self) -> impl Iterator<Item = Given> {
+        let all = [
+            ("attempt_timeout_ms", self.attempt_timeout_ms),
+            ("connect_timeout_ms", self.connect_timeout_ms),
+            ("keepalive_interval_ms", self.keepalive_interval_ms),
+            ("keepalive_timeout_ms", self.keepalive_timeout_ms),
+        ];
+        all.into_iter().filter_map(|(key, ms)| {
+            Some(Given {
+                key: key.to_string(),
+                text: ms?.to_string(),
+                flag: format!("--{}", key.replace('_', "-")),
+            })
+        })
+    }
 }
 
 /// With which certificate servers are asked.
@@ -97,6 +134,13 @@ pub fn of_client(config: &ClientConfig) -> Result<Settings, CommandError> {
         },
         site: config.site.clone(),
         deadline: Duration::from_millis(config.deadline_ms),
+        attempt_timeout: Duration::from_millis(config.attempt_timeout_ms),
+        connect_timeout: Duration::from_millis(config.connect_timeout_ms),
+        keepalive_interval: Duration::from_millis(config.keepalive_interval_ms),
+        keepalive_timeout: Duration::from_millis(match config.keepalive_timeout_ms {
+            0 => config.attempt_timeout_ms,
+            ms => ms,
+        }),
         ..Settings::default()
     })
 }
@@ -181,6 +225,7 @@ impl ClientFlags {
             text,
             flag: "--tracing-otlp".to_string(),
         });
+        let given = given.chain(self.timeouts.given());
         given.chain(self.tls.given()).chain(otlp).collect()
     }
 }

@@ -49,7 +49,7 @@ pub struct Args {
 pub async fn run(args: Args) -> CommandResult {
     let addresses = args.internal.iter().chain(&args.public).chain(&args.nodes);
     for address in addresses {
-        let checked = understudy_ports::config::split_address(address);
+        let checked = understudy_ports::config::check_remote_address(address);
         checked.map_err(|why| CommandError::usage(why, "nothing was changed"))?;
     }
     let output = args.output.unwrap_or(Output::Table);

@@ -41,6 +41,7 @@ mod namespace;
 mod naming;
 mod orphans;
 mod output;
+mod path_args;
 mod program_file;
 mod promote;
 mod publish;
@@ -64,7 +65,7 @@ mod watch;
 mod write;
 
 use crate::version;
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use exit::{CommandResult, Exit};
 use output::note;
 use std::io::Write;
@@ -172,7 +173,8 @@ enum Verb {
 
 /// Parses, runs, reports.
 pub fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let matches = path_args::expanding_home(command()).get_matches();
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     if let Some(status) = first_process::stand_in() {
         return ExitCode::from(status);
     }

@@ -4,25 +4,8 @@ use super::{Listen, LogSettings, Problem, Section, TlsSettings, moment};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use toml::Value;
+use understudy_proto::address::{check_remote_address, split_address};
 use understudy_proto::limits::NAME_BYTES_MAX;
-
-/// Host and port of `host:port` or `[v6]:port`.
-pub fn split_address(address: &str) -> Result<(&str, u16), String> {
-    let wrong = || format!("'{address}' is no address, write host:port");
-    let (host, port) = address.rsplit_once(':').ok_or_else(wrong)?;
-    let port: u16 = port.parse().map_err(|_| wrong())?;
-    let host = match host.strip_prefix('[') {
-        Some(rest) => rest.strip_suffix(']').ok_or_else(wrong)?,
-        None if host.contains(':') => {
-            return Err(format!("'{address}': write [{host}]:{port} for IPv6"));
-        }
-        None => host,
-    };
-    if host.is_empty() || host.contains(['/', '@', ' ']) {
-        return Err(wrong());
-    }
-    Ok((host, port))
-}
 
 /// Whether only this machine reaches the address.
 pub fn is_loopback(address: &str) -> bool {
@@ -173,7 +156,7 @@ impl Checks {
     pub fn otlp(&mut self, receiver: &str) {
         let address = receiver.strip_prefix("http://");
         let address = address.map(|address| address.strip_suffix('/').unwrap_or(address));
-        let fits = address.is_some_and(|address| split_address(address).is_ok());
+        let fits = address.is_some_and(|address| check_remote_address(address).is_ok());
         let otherwise = format!(
             "'{receiver}': write http://host:port, as in http://127.0.0.1:4317; a collector there takes traces on over TLS"
         );

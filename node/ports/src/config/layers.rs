@@ -3,6 +3,7 @@
 //! A key that does not exist is an error naming the nearest one that does. All problems of all layers are told at once.
 
 use super::Problem;
+use super::home::expand_home;
 use super::section::{Described, Section, described};
 use super::variables::mistaken;
 use serde::de::DeserializeOwned;
@@ -86,7 +87,10 @@ pub fn load<C: Section + Default + DeserializeOwned>(
         values.insert(each.key.clone(), (each.default.clone(), Source::Default));
     }
     let mistaken = mistaken(&layers.environment);
-    let file = layers.file.as_deref().map(|path| read_file(path, &known));
+    let home = layers.environment.iter().find(|(name, _)| name == "HOME");
+    let home = home.map(|(_, home)| Path::new(home));
+    let file = layers.file.as_deref();
+    let file = file.map(|path| read_file(path, home, &known));
     let environment = from_environment(&layers.environment, &known);
     let flags = from_flags(&layers.flags, &known);
     for layer in file.into_iter().chain([environment, flags]) {
@@ -96,6 +100,17 @@ pub fn load<C: Section + Default + DeserializeOwned>(
                     values.insert(key, (value, source));
                 }
                 Err(problem) => problems.push(problem),
+            }
+        }
+    }
+    for each in known.iter().filter(|each| each.is_path) {
+        if let Some((Value::String(text), _)) = values.get_mut(&each.key) {
+            match expand_home(Path::new(text), home) {
+                Ok(path) => *text = path.display().to_string(),
+                Err(message) => {
+                    let key = each.key.clone();
+                    problems.push(Problem { key, message });
+                }
             }
         }
     }
@@ -117,14 +132,18 @@ pub fn load<C: Section + Default + DeserializeOwned>(
 
 type Found = Result<(String, Value, Source), Problem>;
 
-fn read_file(path: &Path, known: &[Described]) -> Vec<Found> {
+fn read_file(path: &Path, home: Option<&Path>, known: &[Described]) -> Vec<Found> {
     let problem = |message: String| {
         vec![Err(Problem {
             key: path.display().to_string(),
             message,
         })]
     };
-    let text = match std::fs::read_to_string(path) {
+    let expanded = match expand_home(path, home) {
+        Ok(expanded) => expanded,
+        Err(why) => return problem(why),
+    };
+    let text = match std::fs::read_to_string(expanded) {
         Ok(text) => text,
         Err(error) => return problem(format!("cannot be read: {error}")),
     };

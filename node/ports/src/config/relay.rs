@@ -2,10 +2,11 @@
 
 use super::address::Checks;
 use super::section::section;
-use super::{AuditSettings, LogSettings, PerClient, Problem, TlsSettings, split_address};
+use super::{AuditSettings, LogSettings, PerClient, Problem, TlsSettings};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
+use understudy_proto::address::Endpoint;
 use understudy_proto::failure::Failure;
 use understudy_proto::scope::Scope;
 
@@ -79,10 +80,7 @@ impl RelayConfig {
             "has to name the public address of a node or relay, host:port",
         );
         for server in &self.follow {
-            checks.bad(
-                "follow",
-                split_address(without_scheme(server)).err().as_ref(),
-            );
+            checks.bad("follow", Endpoint::parse(server).err().as_ref());
         }
         checks.that(
             "namespace",
@@ -132,11 +130,4 @@ impl RelayConfig {
             false => Scope::new(self.scope.iter().cloned().map(Bytes::from)),
         }
     }
-}
-
-/// As commands name endpoints, too.
-fn without_scheme(server: &str) -> &str {
-    let rest = server.strip_prefix("http://");
-    let rest = rest.or_else(|| server.strip_prefix("https://"));
-    rest.map_or(server, |rest| rest.strip_suffix('/').unwrap_or(rest))
 }

@@ -1,5 +1,6 @@
 //! The macro that makes a section of settings, and how a section describes itself: key, meaning, default and bounds of each.
 
+use std::any::TypeId;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -15,6 +16,8 @@ pub struct Described {
     pub default: Value,
     /// What a number may be, whatever the other settings are. `None`: any.
     pub bounds: Bounds,
+    /// Its text is the path of a file or directory.
+    pub is_path: bool,
 }
 
 pub type Bounds = Option<RangeInclusive<u64>>;
@@ -93,7 +96,8 @@ macro_rules! leaf {
                 let $self = self;
                 let lines: Vec<&str> = about.iter().map(|line| line.trim()).collect();
                 let (key, about) = (key.to_string(), lines.join(" "));
-                out.push(Described { key, about, default: $value, bounds });
+                let is_path = TypeId::of::<$type>() == TypeId::of::<PathBuf>();
+                out.push(Described { key, about, default: $value, bounds, is_path });
             }
         })+
     };

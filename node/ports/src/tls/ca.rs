@@ -19,6 +19,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use time::{Duration, OffsetDateTime};
 use tokio_rustls::rustls::pki_types::ServerName;
+use understudy_client::tls::parse_private_key;
 
 /// Bytes of a name; X.509 allows no more.
 const NAME_BYTES_MAX: usize = 64;
@@ -44,6 +45,8 @@ pub struct CertificateRequest {
 pub struct Authority {
     folder: PathBuf,
     issuer: Issuer<'static, KeyPair>,
+    /// Other tools compute a CA's key identifier differently, and OpenSSL refuses a certificate that names a wrong one.
+    has_our_key_id: bool,
     /// When the CA ends, and everything that it made. A handshake looks only at the certificates below it.
     until: OffsetDateTime,
     _lock: File,
@@ -81,7 +84,7 @@ impl Authority {
     pub fn open(folder: &Path) -> Result<Authority, String> {
         let path = folder.join("ca.key");
         let read = |path: &Path| {
-            fs::read_to_string(path).map_err(|error| match error.kind() {
+            fs::read(path).map_err(|error| match error.kind() {
                 io::ErrorKind::NotFound => format!(
                     "{} is not there: make a CA with `understudy cert create-ca`, or name its folder with --dir",
                     path.display()
@@ -97,15 +100,27 @@ impl Authority {
                 "ca.crt and ca.key in {folder} are not of one CA: copy both from the same folder, or name that with --dir"
             )
         };
-        let key = KeyPair::from_pem(&key).map_err(|_| wrong())?;
+        let key = parse_private_key(&key).map_err(|why| format!("{} {why}", path.display()))?;
+        let key = KeyPair::try_from(&key).map_err(failed)?;
         // While another CA takes its place, the file has both.
         let mut cas = read_certificates(&folder.join("ca.crt"))?.into_iter();
         let ca = cas.find(|ca| ca.is_ca && ca.is_for_key(key.der_bytes()));
         let ca = ca.ok_or_else(wrong)?;
-        let issuer = Issuer::new(ca_params(&ca.name), key);
+        let params = ca_params(&ca.name);
+        let sample = params.self_signed(&key).map_err(failed)?;
+        if !Certificate::parse(sample.der())?.names_issuer(&ca) {
+            return Err(format!(
+                "the CA in {} was made by another tool, and its subject is not just a common name in UTF-8: sign certificates with that tool, \
+                 or make a CA with `understudy cert create-ca`",
+                folder.display()
+            ));
+        }
+        let has_our_key_id = ca.is_for_key(&params.key_identifier(&key));
+        let issuer = Issuer::new(params, key);
         Ok(Authority {
             folder: folder.to_path_buf(),
             issuer,
+            has_our_key_id,
             until: ca.until.into(),
             _lock: lock,
         })
@@ -159,7 +174,7 @@ impl Authority {
         let usages = &mut params.extended_key_usages;
         usages.push(ExtendedKeyUsagePurpose::ClientAuth);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.use_authority_key_identifier_extension = true;
+        params.use_authority_key_identifier_extension = self.has_our_key_id;
         let pair = KeyPair::generate().map_err(failed)?;
         let signed = params.signed_by(&pair, &self.issuer).map_err(failed)?;
         let certificate = Certificate::parse(signed.der())?;
@@ -365,4 +380,46 @@ fn write(path: &Path, text: &str, mode: u32) -> Result<(), String> {
 
 fn failed(error: rcgen::Error) -> String {
     format!("no certificate can be made: {error}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Tls;
+    use super::*;
+
+    /// Issues a certificate with a CA that OpenSSL has made, and loads it as a server does.
+    fn issue_with(certificate: &str, key: &str) -> Result<(), String> {
+        let keys = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../client/tests/keys");
+        let directory = tempfile::tempdir().unwrap();
+        let directory = directory.path();
+        fs::copy(keys.join(certificate), directory.join("ca.crt")).unwrap();
+        fs::copy(keys.join(key), directory.join("ca.key")).unwrap();
+        let authority = Authority::open(directory)?;
+        for name in ["n1", "n2"] {
+            authority.issue(CertificateRequest {
+                name: name.to_string(),
+                roles: vec![Role::Node],
+                hosts: vec!["127.0.0.1".to_string()],
+                days: 1,
+                renew: false,
+            })?;
+        }
+        authority.revoke("n2")?;
+        Tls::load(Files::beside(directory.join("n1.crt"))).map(drop)
+    }
+
+    #[test]
+    fn a_ca_of_another_tool_signs_or_is_refused_with_the_cause() {
+        issue_with("ca-pkcs1.crt", "pkcs1.pem").unwrap();
+        issue_with("ca-sec1.crt", "sec1-prime256v1.pem").unwrap();
+        for (certificate, key, cause) in [
+            ("ca-sec1.crt", "encrypted-pkcs8.pem", "passphrase"),
+            ("ca-sec1.crt", "sec1-secp521r1.pem", "P-521"),
+            ("ca-sec1.crt", "pkcs1.pem", "not of one CA"),
+            ("ca-organization.crt", "sec1-prime256v1.pem", "subject"),
+        ] {
+            let why = issue_with(certificate, key).unwrap_err();
+            assert!(why.contains(cause), "{why}");
+        }
+    }
 }

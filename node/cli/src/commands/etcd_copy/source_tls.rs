@@ -12,10 +12,11 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tonic::codegen::{BoxFuture, Service};
 use tonic::transport::Uri;
+use understudy_client::tls::parse_private_key;
 
 #[derive(Clone)]
 pub struct Connector(TlsConnector);
@@ -38,8 +39,8 @@ impl Connector {
             None => config.with_no_client_auth(),
             Some((certificate, file)) => {
                 let chain = certificates("--from-cert", certificate)?;
-                let key = PrivateKeyDer::from_pem_slice(&read("--from-key", file)?);
-                let key = key.map_err(|_| wrong("--from-key", file, "has no key in PEM"))?;
+                let key = parse_private_key(&read("--from-key", file)?);
+                let key = key.map_err(|why| wrong("--from-key", file, &why))?;
                 config.with_client_auth_cert(chain, key).map_err(|error| {
                     let why = format!("does not fit --from-cert: {error}");
                     wrong("--from-key", file, &why)
