@@ -6,6 +6,7 @@
 use super::array::Array;
 use super::cells::Quotes;
 use super::fields::fields;
+use super::foreign;
 use super::table::{self, Format, VALUE, object};
 use crate::commands::unfinished::is_unfinished;
 use bytes::Bytes;
@@ -94,12 +95,14 @@ fn read_each(mut input: impl BufRead, reading: &Reading, give: &mut dyn FnMut(En
             Err((line, io::Error::other(why)))
         }
         Ok(Some((b'[', line, _))) => Array::new(input, line).read(key, give),
-        Ok(Some((_, first, tabs))) => {
-            // Each is the end of a cell without a title.
-            let tabs = vec![b'\t'; tabs.min(ENTRY_BYTES_MAX)];
-            let input = tabs.as_slice().chain(input);
-            read_table(Lines::new(input), reading, first, give)
-        }
+        Ok(Some((letter, first, tabs))) => head(&mut input, letter)
+            .map_err(|error| (first, error))
+            .and_then(|head| {
+                // Each is the end of a cell without a title.
+                let tabs = vec![b'\t'; tabs.min(ENTRY_BYTES_MAX)];
+                let input = tabs.as_slice().chain(head.as_slice()).chain(input);
+                read_table(Lines::new(input), reading, first, give)
+            }),
         Err(error) => Err((1, error)),
     };
     // The rest of the file is not known, so this is the last entry.
@@ -109,6 +112,20 @@ fn read_each(mut input: impl BufRead, reading: &Reading, give: &mut dyn FnMut(En
             line,
             ops: Err(format!("cannot be read: {error}")),
         });
+    }
+}
+
+/// Refuses a file of Redis. Returns the bytes that were consumed to find out.
+fn head(input: &mut impl BufRead, first_letter: u8) -> io::Result<Vec<u8>> {
+    let mut head = Vec::new();
+    if matches!(first_letter, b'R' | b'*') {
+        input
+            .take(foreign::REDIS_HEAD_BYTES)
+            .read_to_end(&mut head)?;
+    }
+    match foreign::redis_file(&head) {
+        Some(why) => Err(io::Error::other(why)),
+        None => Ok(head),
     }
 }
 
@@ -173,6 +190,9 @@ fn read_lines(
         if text.as_ref().is_ok_and(|text| text.trim().is_empty()) {
             continue;
         }
+        if number == first && text.as_ref().is_ok_and(|text| text.trim() == "{") {
+            return Err((number, io::Error::other(foreign::MULTI_LINE_JSON)));
+        }
         let entry = Entry {
             number,
             line: number,
@@ -187,12 +207,21 @@ fn read_lines(
 
 /// What a JSON object says: an object or an operation of ours, or with `key` whatever somebody has.
 pub fn ops(text: &str, key: Option<&str>) -> Result<Vec<v1::Op>, String> {
-    if let Some(key) = key {
-        return of_fields(fields(text)?, key);
+    let all = fields(text);
+    let etcd = all.as_ref().ok().and_then(foreign::etcd_pair);
+    if let Some(pair) = etcd.filter(|_| matches!(key, None | Some("key"))) {
+        let (key, value) = pair?;
+        return Ok(object(&key, vec![(Bytes::from(VALUE), value)], true));
     }
-    let line = parse(text)?;
+    if let Some(key) = key {
+        return of_fields(foreign::with_plain_key(text, all?, key)?, key);
+    }
+    let line = parse(text).map_err(|why| match all.as_ref().ok().and_then(foreign::advice) {
+        Some(advice) => format!("{why}; {advice}"),
+        None => why,
+    })?;
     // Of two fields with one name only the last would be loaded.
-    fields(text)?;
+    all?;
     match line {
         Line::Op(op) => Ok(vec![op]),
         Line::Object(ops) => Ok(ops),

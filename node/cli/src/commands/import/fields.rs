@@ -33,6 +33,19 @@ pub fn fields(text: &str) -> Result<BTreeMap<String, Option<Bytes>>, String> {
     Ok(fields)
 }
 
+/// The JSON of one field of an object that [`fields`] has accepted.
+pub fn written<'a>(object: &'a str, wanted: &str) -> Option<&'a str> {
+    let mut rest = object.trim().strip_prefix('{')?.strip_suffix('}')?;
+    loop {
+        let (name, behind) = part(rest, b':');
+        let (value, behind) = part(behind, b',');
+        if string(name.trim()).ok()? == wanted {
+            return Some(value.trim());
+        }
+        rest = behind;
+    }
+}
+
 fn string(text: &str) -> Result<String, String> {
     serde_json::from_str(text).map_err(|error| format!("no text: {error}"))
 }

@@ -7,8 +7,10 @@ mod array;
 mod cells;
 mod entries;
 mod fields;
+mod foreign;
 mod lanes;
 mod table;
+mod window;
 
 use super::client::{ClientFlags, Context};
 use super::exit::{CommandError, CommandResult, Exit, one_line};
@@ -17,10 +19,13 @@ use super::txn::open;
 use cells::Quotes;
 use entries::{ByteBudget, Reading};
 use lanes::{EntryResult, Job, LoadOptions, load};
+use prost::Message;
 use serde_json::json;
 use std::path::PathBuf;
+use std::sync::Arc;
 use tokio::sync::mpsc;
 use understudy_client::{Namespace, Outcome, RequestId, Write};
+use window::SendWindow;
 
 /// Load objects or operations from JSON, or from a table.
 ///
@@ -78,20 +83,27 @@ pub async fn run(args: Args) -> CommandResult {
         quotes: args.quotes,
     };
     std::thread::spawn(move || entries::read(input, &reading, &budget, &read));
-    let send = move |job| send(namespace.clone(), job);
+    let window = Arc::new(SendWindow::new(context.client.settings().deadline));
+    let send = move |job| send(namespace.clone(), window.clone(), job);
     let mut tally = Tally::default();
     load(options, entries, send, &mut tally).await;
     tally.tell(&context)
 }
 
-async fn send(namespace: Namespace, job: Job) -> Result<bool, CommandError> {
+async fn send(
+    namespace: Namespace,
+    window: Arc<SendWindow>,
+    job: Job,
+) -> Result<bool, CommandError> {
+    let bytes: usize = job.ops.iter().map(Message::encoded_len).sum();
     let write: Write = namespace.transaction().wire(job.ops, []);
     let write = match job.id {
         Some(id) => write.request_id(id),
         None => write,
     };
     let what = format!("line {}", job.line);
-    let written = write
+    let written = window
+        .send(bytes as u64, write.send())
         .await
         .map_err(|error| CommandError::of(&what, &error))?;
     match written.outcome {

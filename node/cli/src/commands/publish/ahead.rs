@@ -10,6 +10,7 @@ use super::super::output::Progress;
 use super::folder::{Digest, FileToPublish, hash_of_key};
 use bytes::Bytes;
 use std::ops::Range;
+use std::time::{Duration, Instant};
 use understudy_client::{Error, Namespace, Object, Outcome, Value, Write};
 use understudy_ports::clock;
 use understudy_proto::large_file::{COMPONENT, FileHash, LargeFile};
@@ -30,26 +31,29 @@ pub const SENT_MS: &str = "sent_ms";
 pub const NAMING_OPS: usize = 5;
 pub const NAMING_BYTES: usize = 1_000;
 
-/// Sends what is missing of a file. `what`: as it is called in errors.
+/// Sends what is missing of a file. `deadline`: of each request.
 pub async fn send(
     namespace: &Namespace,
     found: &FileToPublish,
+    deadline: Duration,
     progress: &mut Progress,
 ) -> Result<LargeFile, CommandError> {
     let digest = found.digest()?;
     let (file, what) = (digest.file, format!("sending {}", found.path.display()));
     let failed = |error| CommandError::of(&what, &error);
-    let mut changes = 0;
+    let (mut changes, mut per_request) = (0, 1);
     let mut there = parts_of(namespace, file.hash).await.map_err(failed)?;
     while there != Some(file.parts()) {
         let from = there.unwrap_or(0);
-        let upto = file.parts().min(from + PARTS_PER_REQUEST);
+        let upto = file.parts().min(from + per_request);
         let write = parts(namespace, found, &digest, from..upto);
         let write = match there {
             Some(parts) => if_parts(write?, file.hash, parts),
             None => write?.if_absent(file.hash.key()),
         };
+        let began = Instant::now();
         let written = write.await.map_err(failed)?;
+        per_request = parts_in_time(began.elapsed() / per_request, deadline);
         match written.outcome {
             Outcome::Applied(_) => (there, changes) = (Some(upto), 0),
             Outcome::ConditionFailed { .. } if changes < CHANGES_MAX => {
@@ -66,6 +70,11 @@ pub async fn send(
     }
     // Nothing is written when all is there: the same request may wait for consent already, and nobody else may write this meanwhile.
     Ok(file)
+}
+
+/// How many parts the next request gets, so that it takes at most half of its deadline on a slow link.
+fn parts_in_time(per_part: Duration, deadline: Duration) -> u32 {
+    ((deadline / 2).div_duration_f64(per_part) as u32).clamp(1, PARTS_PER_REQUEST)
 }
 
 /// Some parts, and that they and all before them are there.

@@ -146,7 +146,8 @@ impl Args {
             let mut progress = Progress::new();
             for each in differences.iter().filter(|each| each.ahead) {
                 if let Some(found) = &each.file {
-                    let file = ahead::send(&namespace, found, &mut progress).await;
+                    let deadline = context.client.settings().deadline;
+                    let file = ahead::send(&namespace, found, deadline, &mut progress).await;
                     sent.push(file.map_err(|error| error.before_write(self.write.request_id))?);
                 }
             }

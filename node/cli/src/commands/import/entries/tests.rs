@@ -369,3 +369,60 @@ fn whatever_comes_is_read_to_its_end() {
         );
     }
 }
+
+#[test]
+fn the_keys_of_other_stores_are_decoded() {
+    let loaded = |text: &str, key| read(text, key).concat().join(" ");
+    for (id, key) in [
+        (r#"{"$oid": "65a1"}"#, "65a1"),
+        (r#"{"$numberLong": "7"}"#, "7"),
+        (r#"{"$date": {"$numberLong": "12"}}"#, "12"),
+        (r#"{"$binary": {"base64": "aWQ=", "subType": "00"}}"#, "id"),
+        (r#"{"base64": "aWQ="}"#, "id"),
+        (r#""{\"$oid\":\"a\"}""#, r#"{"$oid":"a"}"#),
+    ] {
+        let line = format!(r#"{{"_id": {id}, "value": 5}}"#);
+        assert_eq!(loaded(&line, Some("_id")), format!("{key}=5"));
+    }
+    let item = r#"{"id": {"S": "a"}, "b": {"B": "aWQ="}, "l": {"SS": ["x"]}, "n": {"N": "1.10"}, "z": {"NULL": true}}"#;
+    for line in [item.to_string(), format!(r#"{{"Item": {item}}}"#)] {
+        let expected = r#"a new a.b=id a.l={"SS":["x"]} a.n=1.10"#;
+        assert_eq!(loaded(&line, Some("id")), expected);
+    }
+    let etcd = r#"[{"key": "Zm9v", "create_revision": 2, "mod_revision": 2, "version": 1, "value": "YmFy"},
+        {"key": "aWQ=", "create_revision": 3, "mod_revision": 3, "version": 1}]"#;
+    for key in [None, Some("key")] {
+        assert_eq!(loaded(etcd, key), "foo=bar id=");
+    }
+    assert_eq!(loaded("REDIRECT,value\na,1", Some("REDIRECT")), "a=1");
+}
+
+#[test]
+fn an_export_of_another_store_that_cannot_be_loaded_gets_one_error_with_advice() {
+    let etcdctl = r#"{"header": {"revision": 2}, "kvs": [{"key": "Zm9v"}], "count": 1}"#;
+    let scan = r#"{"Items": [{"id": {"S": "a"}}], "Count": 1}"#;
+    for (text, key, advice) in [
+        (r#"{"key": "a", "value": 5}"#, None, "--key key"),
+        (r#"{"_id": {"$oid": "65"}, "a": 1}"#, None, "--key _id"),
+        (r#"{"_id": {"a": 1, "b": 2}, "c": 1}"#, Some("_id"), "--key"),
+        (r#"{"Item": {"id": {"S": "a"}}}"#, None, "--key"),
+        (r#"{"db": 0, "key": "a", "value": "1"}"#, None, "--key key"),
+        (r#"{"name": "a", "n": 1}"#, Some("id"), "has: n, name"),
+        (etcdctl, None, "etcd copy"),
+        (etcdctl, Some("key"), ".kvs[]"),
+        (scan, Some("id"), ".Items[]"),
+        (
+            "{\n \"a\": [\n{\"id\": 1, \"b\": 2}\n]\n}",
+            Some("id"),
+            "jq -c",
+        ),
+        ("REDIS0011 redis-ver", None, "Redis"),
+        ("*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n", None, "Redis"),
+    ] {
+        let told = told(text.as_bytes(), key, 3);
+        let [(_, 1, Err(why))] = told.as_slice() else {
+            panic!("{text}: {told:?}");
+        };
+        assert!(why.contains(advice), "{text}: {why}");
+    }
+}

@@ -1,0 +1,163 @@
+//! The exports of other stores. They wrap keys in JSON that names a type, or encode them; taken literally, they would load under wrong keys.
+//!
+//! A form whose meaning is certain is decoded. For the others, the error says which flag or command to use.
+
+use super::fields::fields;
+use bytes::Bytes;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use understudy_ports::json::{from_base64, from_json};
+
+/// The fields of a JSON object, as [`fields`] returns them.
+pub type Fields = BTreeMap<String, Option<Bytes>>;
+
+/// Field names that an error lists.
+const NAMES_SHOWN_MAX: usize = 10;
+/// Enough to recognise a file of Redis.
+pub const REDIS_HEAD_BYTES: u64 = 9;
+
+pub const MULTI_LINE_JSON: &str = "it is JSON that spreads an object over several lines. Put each object on one line, with `jq -c .` or, for a list in \
+    a field, with `jq -c '.FIELD[]'`; then name the field that has the keys with --key";
+
+/// Whether a file that begins so is a snapshot (RDB) or a command log (AOF) of Redis, and the error for it.
+pub fn redis_file(head: &[u8]) -> Option<&'static str> {
+    let digits = |bytes: &[u8]| bytes.iter().take_while(|b| b.is_ascii_digit()).count();
+    let is_redis = match head {
+        [b'R', b'E', b'D', b'I', b'S', version @ ..] => digits(version) == 4,
+        [b'*', rest @ ..] => digits(rest) > 0 && rest[digits(rest)..].starts_with(b"\r\n$"),
+        _ => false,
+    };
+    is_redis.then_some(
+        "it is a dump of Redis (RDB or AOF). Convert it to JSON with one object a line, and name the field that has the keys with --key",
+    )
+}
+
+/// Key and value of an element of `kvs` in the output of `etcdctl get -w json`. `None`: the object is something else.
+pub fn etcd_pair(fields: &Fields) -> Option<Result<(Bytes, Bytes), String>> {
+    let names = ["key", "create_revision", "mod_revision"];
+    let decoded = |name: &str| -> Result<Bytes, String> {
+        // etcdctl leaves out an empty value.
+        let text = fields.get(name).cloned().flatten().unwrap_or_default();
+        let bytes = from_base64(&String::from_utf8_lossy(&text));
+        let why = |why| format!("etcd writes the field '{name}' in base64, but this one {why}");
+        bytes.map(Bytes::from).map_err(why)
+    };
+    let is_etcd = names.iter().all(|name| fields.contains_key(*name));
+    is_etcd.then(|| Ok((decoded("key")?, decoded("value")?)))
+}
+
+/// `all`, the fields of the object in `text`, with a plain value in the field `key`.
+pub fn with_plain_key(text: &str, mut all: Fields, key: &str) -> Result<Fields, String> {
+    // DynamoDB's export to S3 wraps each item.
+    if let (1, Some(Some(item))) = (all.len(), all.get("Item").filter(|_| key != "Item")) {
+        let item = String::from_utf8_lossy(item);
+        let inner = fields(&item).ok().filter(|inner| inner.contains_key(key));
+        if let Some(inner) = inner.filter(|_| !is_text(text, "Item")) {
+            return with_plain_key(&item, inner, key);
+        }
+    }
+    let Some(Some(value)) = all.get(key) else {
+        return Err(missing_key(&all, key));
+    };
+    if !matches!(value.first(), Some(b'{' | b'[')) || is_text(text, key) {
+        return Ok(all);
+    }
+    let value: Value = serde_json::from_slice(value).unwrap_or_default();
+    if matches!(wrapped(&value), Some(("S" | "N" | "B", _))) {
+        let plain = |(name, value)| Ok((name, dynamodb_attribute(value)?));
+        return all.into_iter().map(plain).collect();
+    }
+    let plain = mongodb_scalar(&value).or_else(|| from_json(&value).ok());
+    let why = || {
+        format!(
+            "the field '{key}' is a JSON object or list, which cannot be a key: name a field with a text or a number with --key"
+        )
+    };
+    all.insert(key.to_string(), Some(plain.ok_or_else(why)?));
+    Ok(all)
+}
+
+/// What to do about an object that is not in the format of `export`. `None`: it is an operation, or a condition.
+pub fn advice(fields: &Fields) -> Option<String> {
+    if fields.contains_key("op") || fields.contains_key("if") {
+        return None;
+    }
+    let likely = ["key", "_id", "id"].into_iter();
+    let mut likely = likely.filter(|name| fields.contains_key(*name));
+    Some(list_advice(fields).unwrap_or_else(|| {
+        let name = likely.next().unwrap_or("FIELD");
+        format!(
+            "to load the JSON of another program, name the field that has the keys: --key {name}"
+        )
+    }))
+}
+
+/// For a response that holds all objects in one field.
+fn list_advice(fields: &Fields) -> Option<String> {
+    if fields.contains_key("header") && fields.contains_key("kvs") {
+        return Some(
+            "this is the output of etcdctl: use `understudy etcd copy --from HOST:PORT`, or load the output of `jq -c '.kvs[]'`".to_string(),
+        );
+    }
+    let is_list = |value: &Option<Bytes>| value.as_ref().is_some_and(|v| v.starts_with(b"[{"));
+    let is_record = ["key", "_id", "id"].iter().any(|n| fields.contains_key(*n));
+    let (name, _) = fields.iter().find(|(_, value)| is_list(value))?;
+    (!is_record).then(|| {
+        format!(
+            "if the objects are in the list '{name}', load the output of `jq -c '.{name}[]'`, and name the field that has the keys with --key"
+        )
+    })
+}
+
+fn missing_key(fields: &Fields, key: &str) -> String {
+    let advice = list_advice(fields).unwrap_or_else(|| {
+        let names = fields.keys().take(NAMES_SHOWN_MAX).map(String::as_str);
+        let names = names.collect::<Vec<_>>().join(", ");
+        format!("--key has to name a field with a value, and the object has: {names}")
+    });
+    format!("the field '{key}' is missing, and is the key; {advice}")
+}
+
+/// Whether that field is a JSON string, whatever its text looks like.
+fn is_text(object: &str, name: &str) -> bool {
+    super::fields::written(object, name).is_some_and(|value| value.starts_with('"'))
+}
+
+/// The name and the value of an object's only field.
+fn wrapped(value: &Value) -> Option<(&str, &Value)> {
+    let object = value.as_object().filter(|object| object.len() == 1)?;
+    let (name, inner) = object.iter().next()?;
+    Some((name.as_str(), inner))
+}
+
+/// A scalar of MongoDB's Extended JSON, canonical or relaxed.
+fn mongodb_scalar(value: &Value) -> Option<Bytes> {
+    match wrapped(value)? {
+        (
+            "$oid" | "$uuid" | "$date" | "$numberInt" | "$numberLong" | "$numberDouble"
+            | "$numberDecimal",
+            Value::String(text),
+        ) => Some(Bytes::from(text.clone())),
+        ("$date", milliseconds) => mongodb_scalar(milliseconds),
+        ("$binary", binary) => from_base64(binary["base64"].as_str()?)
+            .ok()
+            .map(Bytes::from),
+        _ => None,
+    }
+}
+
+/// A scalar loses its type name. Lists, sets and maps stay JSON.
+fn dynamodb_attribute(attribute: Option<Bytes>) -> Result<Option<Bytes>, String> {
+    let json = attribute.as_deref().unwrap_or_default();
+    let value: Value = serde_json::from_slice(json).unwrap_or_default();
+    Ok(match wrapped(&value) {
+        Some(("S" | "N", Value::String(text))) => Some(Bytes::from(text.clone())),
+        Some(("B", Value::String(text))) => {
+            let bytes = from_base64(text).map_err(|why| format!("a binary attribute {why}"))?;
+            Some(Bytes::from(bytes))
+        }
+        Some(("BOOL", Value::Bool(flag))) => Some(Bytes::from(flag.to_string())),
+        Some(("NULL", _)) => None,
+        _ => attribute,
+    })
+}
