@@ -116,6 +116,11 @@ mod transport;
 #[cfg(feature = "grpc")]
 mod whole_file;
 
+/// For commands that make gRPC calls of their own. It is not part of the stable API.
+#[cfg(feature = "grpc")]
+#[doc(hidden)]
+pub use transport::progress;
+
 #[cfg(feature = "grpc")]
 pub use {
     access_token::AccessToken,

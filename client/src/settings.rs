@@ -24,15 +24,15 @@ pub struct Settings {
     pub site: String,
     /// How long a call may take over all its attempts, when it does not say itself. 10 s; at most 10 min.
     pub deadline: Duration,
-    /// How long one attempt may take before the next copy is asked under the same id. 1 s: longer than a healthy write
-    /// takes anywhere, as short as a lease, so a frozen primary costs one of these and not the deadline. Writes that
-    /// ask for `copies` wait as long as their deadline.
+    /// How long one attempt may go without progress before the next copy is asked under the same id. A transfer that advances is
+    /// bounded only by the deadline. 1 s: longer than a healthy write takes anywhere, as short as a lease, so a frozen primary costs one
+    /// of these and not the deadline. Writes that ask for `copies` wait as long as their deadline.
     pub attempt_timeout: Duration,
     /// How long a connection may take to be made. 500 ms.
     pub connect_timeout: Duration,
     /// How often an open connection is tested with an HTTP/2 ping. 1 s.
     pub keepalive_interval: Duration,
-    /// How long the answer to such a ping may take before the connection counts as broken. 1 s.
+    /// A connection counts as broken if nothing at all has arrived for `keepalive_interval` plus this time. 1 s.
     pub keepalive_timeout: Duration,
     /// The wait between two rounds over all copies: 10 ms, doubling to 500 ms, half of it random.
     pub backoff: Backoff,

@@ -14,6 +14,7 @@ use crate::transport::channel::Channel;
 use bytes::Bytes;
 use std::future::Future;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Response, Status};
 use understudy_proto::v1::{self, cluster_client::ClusterClient};
@@ -26,6 +27,7 @@ type Stub = ClusterClient<Channel>;
 pub struct Cluster {
     session: Session,
     stale: bool,
+    retry_for: Option<Duration>,
 }
 
 macro_rules! ask {
@@ -56,6 +58,7 @@ impl Cluster {
         Cluster {
             session,
             stale: false,
+            retry_for: None,
         }
     }
 
@@ -74,6 +77,12 @@ impl Cluster {
 
     pub(super) fn is_stale(&self) -> bool {
         self.stale
+    }
+
+    /// Calls give up after this time, unless a response is arriving then. The deadline still bounds the whole call.
+    pub fn retry_for(mut self, time: Duration) -> Cluster {
+        self.retry_for = Some(time);
+        self
     }
 
     /// Reads answered from the asked manager's own copy, which may be old: also without a leader.
@@ -362,8 +371,11 @@ impl Cluster {
                 return Ok(answer);
             }
         }
-        let servers = managers::find(shared, deadline).await;
+        let retry_until = self.retry_for.map(|time| shared.deadline(Some(time)));
+        let retry_until = retry_until.map_or(deadline, |until| until.min(deadline));
+        let servers = managers::find(shared, retry_until).await;
         let call = Call::new(servers, deadline, kind).of_managers();
+        let call = call.retry_until(retry_until);
         let call = match patient {
             true => call.patient(),
             false => call,

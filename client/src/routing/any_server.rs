@@ -8,6 +8,7 @@ use crate::error::{AttemptError, Error};
 use crate::retry::Attempts;
 use crate::shared::Shared;
 use crate::transport::channel::Channel;
+use crate::transport::progress::AttemptLimit;
 use crate::transport::server::ConnectionUse;
 use crate::transport::status::attempt_error;
 use futures::StreamExt;
@@ -16,7 +17,7 @@ use std::collections::VecDeque;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until};
 use tonic::{Response, Status};
 use understudy_proto::RequestId;
 use understudy_proto::failure::{Failure, Reason};
@@ -38,6 +39,8 @@ pub(crate) enum Idempotent {
 pub(crate) struct Call {
     servers: Vec<String>,
     deadline: Instant,
+    /// No attempt begins after this time. It is never after the deadline.
+    retry_until: Instant,
     kind: Idempotent,
     patient: bool,
     of_managers: bool,
@@ -52,6 +55,7 @@ impl Call {
         Call {
             servers,
             deadline,
+            retry_until: deadline,
             kind,
             patient: false,
             of_managers: false,
@@ -79,7 +83,13 @@ impl Call {
         self
     }
 
-    /// One attempt may take so long, whatever the setting: the server itself has to ask others.
+    /// The call ends at this time, unless an attempt is making progress then.
+    pub fn retry_until(mut self, until: Instant) -> Call {
+        self.retry_until = self.deadline.min(until);
+        self
+    }
+
+    /// One attempt may go without progress for this long, whatever the setting: the server itself has to ask others.
     pub fn attempt(mut self, at_least: Duration) -> Call {
         self.attempt_min = at_least;
         self
@@ -97,13 +107,17 @@ impl Call {
         may_be.then(|| shared.tunnel.through(Instant::now()))?
     }
 
-    /// When an attempt that begins now ends.
-    fn attempt_until(&self, shared: &Shared) -> Instant {
-        if self.patient {
-            return self.deadline;
+    /// The limits of an attempt that begins now.
+    fn attempt_limit(&self, shared: &Shared) -> AttemptLimit {
+        let now = Instant::now();
+        let mut timeout = match self.patient {
+            true => Duration::MAX,
+            false => shared.settings.attempt_timeout.max(self.attempt_min),
+        };
+        if self.retry_until < self.deadline {
+            timeout = timeout.min(self.retry_until - now);
         }
-        self.deadline
-            .min(Instant::now() + shared.settings.attempt_timeout.max(self.attempt_min))
+        AttemptLimit::new(now, timeout, self.deadline)
     }
 
     fn attempts(&self) -> Attempts {
@@ -129,12 +143,12 @@ where
         }
         let pause = Instant::now() + shared.settings.backoff.after(rounds, rand::random());
         rounds += 1;
-        sleep_until(pause.min(call.deadline)).await;
-        if Instant::now() >= call.deadline {
+        sleep_until(pause.min(call.retry_until)).await;
+        if Instant::now() >= call.retry_until {
             return Err(attempts.give_up());
         }
         if call.of_managers && attempts.nobody_answered() {
-            managers::ask_everyone(shared, call.deadline).await;
+            managers::ask_everyone(shared, call.retry_until).await;
             call.servers = shared.managers_then_seeds();
         }
     }
@@ -146,9 +160,9 @@ where
     F: Fn(Channel) -> R,
     R: Future<Output = Result<Response<T>, Status>>,
 {
-    let until = call.attempt_until(shared);
+    let limit = call.attempt_limit(shared);
     let asking = call.servers.iter();
-    let asking = asking.map(|address| attempt(shared, address, call.connection, until, ask));
+    let asking = asking.map(|address| attempt(shared, address, call.connection, limit, ask));
     let mut answers: FuturesUnordered<_> = asking.collect();
     while let Some(answer) = answers.next().await {
         if let Ok(answer) = answer {
@@ -175,18 +189,18 @@ where
     let mut asked: Vec<String> = Vec::new();
     let mut not_here = NotHere::default();
     while let Some(address) = turn.pop_front() {
-        if Instant::now() >= call.deadline {
+        if Instant::now() >= call.retry_until {
             return Err(attempts.give_up());
         }
         if asked.contains(&address) {
             continue;
         }
-        let until = call.attempt_until(shared);
-        let error = match attempt(shared, &address, call.connection, until, ask).await {
+        let limit = call.attempt_limit(shared);
+        let error = match attempt(shared, &address, call.connection, limit, ask).await {
             Ok(answer) => return Ok(Some(answer)),
             Err(error) => error,
         };
-        let is_cut_short = round > 0 && Instant::now() >= call.deadline;
+        let is_cut_short = round > 0 && Instant::now() >= call.retry_until;
         if is_cut_short && !attempts.learns_at_the_end(&error) {
             return Err(attempts.give_up());
         }
@@ -256,7 +270,7 @@ async fn attempt<T, F, R>(
     shared: &Arc<Shared>,
     address: &str,
     connection: ConnectionUse,
-    until: Instant,
+    limit: AttemptLimit,
     ask: &F,
 ) -> Result<T, AttemptError>
 where
@@ -264,14 +278,15 @@ where
     R: Future<Output = Result<Response<T>, Status>>,
 {
     let server = shared.servers.at(address)?;
-    match timeout_at(until, ask(server.channel_for(connection))).await {
-        Ok(Ok(response)) => {
+    let (channel, transfer) = server.channel_for(connection).tracked();
+    match transfer.run(limit, ask(channel)).await {
+        Some(Ok(response)) => {
             shared.answered(address);
             Ok(response.into_inner())
         }
-        Ok(Err(status)) => Err(noted(shared, address, attempt_error(address, &status))),
-        Err(_) => {
-            let error = AttemptError::Lost("the attempt's time passed".to_string()).at(address);
+        Some(Err(status)) => Err(noted(shared, address, attempt_error(address, &status))),
+        None => {
+            let error = AttemptError::Lost(transfer.why_timed_out(limit)).at(address);
             Err(noted(shared, address, error))
         }
     }

@@ -162,7 +162,8 @@ impl RouteCache {
         if let Some(route) = self.usable() {
             return Ok(route);
         }
-        self.ask(self.shared.any_server(None), deadline).await?;
+        let call = Call::new(self.shared.any_server(None), deadline, Idempotent::Read);
+        self.ask(call).await?;
         self.watch();
         self.current().ok_or_else(|| {
             let why = "the answer held no route".to_string();
@@ -180,9 +181,10 @@ impl RouteCache {
         if asking.0 > before {
             return asking.1.clone();
         }
-        let patience = Instant::now() + self.shared.settings.attempt_timeout;
+        let retry_until = Instant::now() + self.shared.settings.attempt_timeout;
         let managers = self.shared.managers_then_seeds();
-        let answer = self.ask(managers, deadline.min(patience)).await;
+        let call = Call::new(managers, deadline, Idempotent::Read);
+        let answer = self.ask(call.retry_until(retry_until)).await;
         if answer.is_ok() {
             self.watch();
         }
@@ -229,9 +231,8 @@ impl RouteCache {
         failed.map_or(Ok(changed), Err)
     }
 
-    async fn ask(&self, servers: Vec<String>, deadline: Instant) -> Result<(), Error> {
+    async fn ask(&self, call: Call) -> Result<(), Error> {
         let request = self.request(0);
-        let call = Call::new(servers, deadline, Idempotent::Read);
         let wire = any_server::call(&self.shared, call, move |channel| {
             let request = request.clone();
             async move { NamingClient::new(channel).route(request).await }

@@ -7,6 +7,7 @@ use super::route_cache::RouteCache;
 use crate::error::{AttemptError, Error};
 use crate::retry::{RetryPolicy, Step};
 use crate::route::{Redirect, Route, ShardRoute};
+use crate::transport::progress::AttemptLimit;
 use crate::transport::server::TraceContext;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +31,7 @@ pub(crate) trait ShardRequest {
         None
     }
 
-    /// How long one attempt may take.
+    /// How long one attempt may go without progress.
     fn attempt_timeout(&self) -> Duration;
 
     fn read(&self, answer: stream_answer::Kind) -> Result<Self::Answer, AttemptError>;
@@ -109,12 +110,12 @@ impl Destination<'_> {
         // Waiting for room is no attempt yet: it is the caller that is slowed down, not the server that is slow.
         let _room = server.enter(request.bytes(), self.deadline).await?;
         let now = Instant::now();
-        let until = self.deadline.min(now + request.attempt_timeout());
+        let limit = AttemptLimit::new(now, request.attempt_timeout(), self.deadline);
         // The server gets a little less than is left, so that its own word arrives in time.
         let left = self.deadline.saturating_duration_since(now);
         let margin = (left / 20).min(Duration::from_millis(100));
         let message = || request.message(self.index, forward, left - margin);
-        let answer = server.send(message, request.trace(), now, until).await;
+        let answer = server.send(message, request.trace(), limit).await;
         if through.is_none() {
             let answer = answer.map_err(|error| self.noted(node, error))?;
             shared.tunnel.answered_directly();

@@ -4,7 +4,7 @@ use super::keeper::Stop;
 use super::offered::Offered;
 use super::status::Status;
 use crate::object::wire_pair;
-use crate::transport::noted::LastBytes;
+use crate::transport::progress::Transfer;
 use futures::{Stream, StreamExt, stream};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -27,7 +27,7 @@ pub struct OpenStream {
     pub began: Instant,
     say: mpsc::Sender<Say>,
     pub heard: Streaming<SubscribeResponse>,
-    pub last_bytes: LastBytes,
+    pub transfer: Transfer,
     pub offered: Offered,
     /// Why the keeper cannot go on.
     pub given_up: oneshot::Receiver<Stop>,
@@ -37,14 +37,14 @@ impl OpenStream {
     pub fn new(
         say: mpsc::Sender<Say>,
         heard: Streaming<SubscribeResponse>,
-        last_bytes: LastBytes,
+        transfer: Transfer,
         given_up: oneshot::Receiver<Stop>,
     ) -> OpenStream {
         OpenStream {
             began: Instant::now(),
             say,
             heard,
-            last_bytes,
+            transfer,
             offered: Offered::default(),
             given_up,
         }

@@ -10,10 +10,9 @@ use crate::namespace::Namespace;
 use crate::object::pair;
 use crate::retry::Backoff;
 use crate::shared::Shared;
-use crate::transport::noted::{LastBytes, Noted};
 use crate::transport::server::ConnectionUse;
 use crate::transport::status::attempt_error;
-use crate::transport::stubs::noted_distribution;
+use crate::transport::stubs::distribution;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -204,15 +203,15 @@ impl Subscribed {
             Ok(server) => server,
             Err(error) => return useless(Error::Unavailable(error)),
         };
-        let last_bytes = LastBytes::now();
-        let channel = server.channel_for(ConnectionUse::Subscription);
-        let mut stub = noted_distribution(Noted::new(channel, last_bytes.clone()));
-        let heard = match timeout(OPEN_LIMIT, stub.subscribe(requests(begin, said))).await {
+        let (channel, transfer) = server.channel_for(ConnectionUse::Subscription).tracked();
+        let mut stub = distribution(channel);
+        let open_limit = OPEN_LIMIT.max(self.shared.settings.attempt_timeout);
+        let heard = match timeout(open_limit, stub.subscribe(requests(begin, said))).await {
             Ok(Ok(answer)) => answer.into_inner(),
             Ok(Err(status)) => return useless(told(attempt_error(address, &status))),
             Err(_) => return useless(lost(address, "no answer in time")),
         };
-        Ok(OpenStream::new(say, heard, last_bytes, given_up))
+        Ok(OpenStream::new(say, heard, transfer, given_up))
     }
 
     async fn listen(
@@ -254,7 +253,7 @@ impl Subscribed {
                 }
                 () = sleep_until(heard + SILENCE), if waiting.is_none() => {
                     // A long message may be on its way.
-                    heard = heard.max(open.last_bytes.at());
+                    heard = heard.max(open.transfer.received_at().unwrap_or(heard));
                     if heard.elapsed() >= SILENCE {
                         return Ended::Useless(lost(address, "the server fell silent"));
                     }

@@ -43,6 +43,17 @@ impl Tls {
         };
         endpoint.connect_with_connector_lazy(connector)
     }
+
+    /// One connection of such a channel. `limit`: for one round trip.
+    pub(crate) async fn connect_within(
+        &self,
+        uri: &Uri,
+        limit: Duration,
+    ) -> io::Result<impl AsyncRead + AsyncWrite + Send + Unpin + use<>> {
+        let tcp = Connector::new(self.clone(), Some(limit)).tcp;
+        let connected = timeout(limit.saturating_mul(ROUND_TRIPS), connect(self, tcp, uri)).await;
+        connected.map_err(|elapsed| io::Error::new(io::ErrorKind::TimedOut, elapsed))?
+    }
 }
 
 struct Connector {

@@ -1,11 +1,12 @@
 //! A channel that shows the client's token with each call.
 
+use super::progress::{Monitor, Transfer};
 use crate::access_token::AccessToken;
 use std::task::{Context, Poll};
 use tonic::body::Body;
-use tonic::codegen::Service;
 use tonic::codegen::http::header::AUTHORIZATION;
 use tonic::codegen::http::{HeaderValue, Request, Response};
+use tonic::codegen::{BoxFuture, Service};
 use tonic::transport;
 
 /// Clones share the connection.
@@ -13,19 +14,34 @@ use tonic::transport;
 pub(crate) struct Channel {
     inner: transport::Channel,
     token: Option<HeaderValue>,
+    monitor: Monitor,
 }
 
 impl Channel {
-    pub fn new(inner: transport::Channel, token: Option<&AccessToken>) -> Channel {
+    pub fn new(
+        inner: transport::Channel,
+        token: Option<&AccessToken>,
+        monitor: Monitor,
+    ) -> Channel {
         let token = token.map(AccessToken::header);
-        Channel { inner, token }
+        Channel {
+            inner,
+            token,
+            monitor,
+        }
+    }
+
+    /// The channel for one call, and the progress of that call.
+    pub fn tracked(mut self) -> (Channel, Transfer) {
+        let transfer = self.monitor.track();
+        (self, transfer)
     }
 }
 
 impl Service<Request<Body>> for Channel {
     type Response = Response<Body>;
     type Error = transport::Error;
-    type Future = <transport::Channel as Service<Request<Body>>>::Future;
+    type Future = BoxFuture<Response<Body>, transport::Error>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
         self.inner.poll_ready(context)
@@ -35,6 +51,7 @@ impl Service<Request<Body>> for Channel {
         if let Some(token) = &self.token {
             request.headers_mut().insert(AUTHORIZATION, token.clone());
         }
-        self.inner.call(request)
+        self.monitor
+            .call(request, |request| self.inner.call(request))
     }
 }

@@ -2,10 +2,9 @@
 
 pub(crate) mod channel;
 mod connection_task;
-#[cfg(feature = "subscriber")]
-pub(crate) mod noted;
 mod pending_requests;
 pub(crate) mod pipe;
+pub mod progress;
 pub(crate) mod server;
 pub(crate) mod status;
 pub(crate) mod stubs;

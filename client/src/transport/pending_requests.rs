@@ -150,6 +150,11 @@ impl<R, A> PendingRequests<R, A> {
         }
     }
 
+    /// Whether the request was handed to the connection.
+    pub fn was_sent(&mut self, tag: u64) -> bool {
+        self.pending(tag).is_some_and(|pending| pending.was_sent())
+    }
+
     /// The caller goes, answered or not, and takes all that is his. `None`: he went before.
     pub fn free(&mut self, tag: u64) -> Option<Pending<R, A>> {
         let slot = self.slots.get_mut(tag as u32 as usize)?;

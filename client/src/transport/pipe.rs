@@ -7,13 +7,17 @@
 use super::channel::Channel;
 use super::connection_task::{ConnectionTask, let_others_go};
 use super::pending_requests::PendingRequests;
+use super::progress::{AttemptLimit, CallState, Transfer};
 use super::status::attempt_error;
+use super::stubs::objects;
 use crate::error::AttemptError;
 use crate::settings::Settings;
 use futures::Stream;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use understudy_proto::failure::{Failure, Reason};
@@ -48,6 +52,10 @@ impl Request {
 #[derive(Debug)]
 pub(crate) struct Pipe {
     pending: Arc<Pending>,
+    transfer: Transfer,
+    opened: Instant,
+    /// When the newest attempt began that has its response, in microseconds after `opened`.
+    newest_answered_us: AtomicU64,
     /// Ends the reading with it: a server answers as long as somebody listens, and the connection would stay open.
     _open: oneshot::Sender<()>,
 }
@@ -55,7 +63,7 @@ pub(crate) struct Pipe {
 impl Pipe {
     /// Opens a stream; the connection is made when the first request goes out.
     pub fn open(
-        stub: ObjectsClient<Channel>,
+        channel: Channel,
         connection: &ConnectionTask,
         address: &str,
         settings: &Settings,
@@ -67,8 +75,9 @@ impl Pipe {
             batch_bytes_max: settings.batch_bytes_max,
             began: None,
         };
+        let (channel, transfer) = channel.tracked();
         // Servers of the first release answer with all that gathered, however much that is.
-        let stub = stub.max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX);
+        let stub = objects(channel).max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX);
         let reading = read_answers(stub, address.to_string(), outgoing, pending.clone());
         let (open, left) = oneshot::channel();
         let end = End(pending.clone());
@@ -82,6 +91,9 @@ impl Pipe {
         });
         Pipe {
             pending,
+            transfer,
+            opened: Instant::now(),
+            newest_answered_us: AtomicU64::new(0),
             _open: open,
         }
     }
@@ -102,10 +114,7 @@ impl Pipe {
             return Err(AttemptError::NotSent("the stream is broken".to_string()));
         };
         wake(sender);
-        Ok(PendingAnswer {
-            pending: &self.pending,
-            tag,
-        })
+        Ok(PendingAnswer { pipe: self, tag })
     }
 }
 
@@ -130,27 +139,51 @@ fn close(pending: &Pending, why: &str) {
 
 /// A caller that waits for an answer. His slot is freed when he goes, answered or not.
 pub(crate) struct PendingAnswer<'a> {
-    pending: &'a Pending,
+    pipe: &'a Pipe,
     tag: u64,
 }
 
 impl PendingAnswer<'_> {
-    /// The answer, if it comes by then.
-    pub async fn until(mut self, until: Instant) -> Answer {
-        match timeout_at(until, &mut self).await {
-            Ok(answer) => answer,
-            Err(_) => self.out_of_time(),
-        }
+    /// The response, unless the attempt stalls or reaches its deadline.
+    pub async fn within(mut self, limit: AttemptLimit) -> Answer {
+        let answer = match timeout_at(limit.first_check(), &mut self).await {
+            Ok(answer) => Some(answer),
+            // Boxed, so that the future of a quick request stays small.
+            Err(_) => Box::pin(self.while_progressing(limit)).await,
+        };
+        let Some(answer) = answer else {
+            return self.out_of_time(self.pipe.transfer.why_timed_out(limit));
+        };
+        let began_us = (limit.began() - self.pipe.opened).as_micros() as u64;
+        self.pipe.newest_answered_us.fetch_max(began_us, Relaxed);
+        answer
     }
 
-    fn out_of_time(&self) -> Answer {
-        let mut pending = lock(self.pending);
+    async fn while_progressing(&mut self, limit: AttemptLimit) -> Option<Answer> {
+        let (pipe, tag) = (self.pipe, self.tag);
+        // The request is within this many chunks of the stream.
+        let mut chunks = None;
+        let state = move || {
+            if chunks.is_none() && lock(&pipe.pending).was_sent(tag) {
+                chunks = Some(pipe.transfer.chunks());
+            }
+            let newest_answered = Duration::from_micros(pipe.newest_answered_us.load(Relaxed));
+            CallState {
+                written: chunks.is_some_and(|chunks| pipe.transfer.has_written(chunks)),
+                received_at: pipe.transfer.received_at(),
+                newest_answered: Some(pipe.opened + newest_answered),
+            }
+        };
+        pipe.transfer.run_with(limit, self, state).await
+    }
+
+    fn out_of_time(&self, why: String) -> Answer {
+        let mut pending = lock(&self.pipe.pending);
         let nobody = Context::from_waker(Waker::noop());
         if let Poll::Ready(answer) = pending.poll_answer(self.tag, &nobody) {
             // At the last moment.
             return answer;
         }
-        let why = "the attempt's time passed".to_string();
         // Freed under the same lock: what is told as not sent stays so.
         let left = pending.free(self.tag);
         drop(pending);
@@ -165,14 +198,14 @@ impl Future for PendingAnswer<'_> {
     type Output = Answer;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Answer> {
-        lock(self.pending).poll_answer(self.tag, cx)
+        lock(&self.pipe.pending).poll_answer(self.tag, cx)
     }
 }
 
 impl Drop for PendingAnswer<'_> {
     fn drop(&mut self) {
         // What he leaves may be large, and goes when the lock is free again.
-        let _left = lock(self.pending).free(self.tag);
+        let _left = lock(&self.pipe.pending).free(self.tag);
     }
 }
 

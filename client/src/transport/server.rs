@@ -6,6 +6,7 @@
 use super::channel::Channel;
 use super::connection_task::ConnectionTask;
 use super::pipe::Pipe;
+use super::progress::{AttemptLimit, Congestion, Connector, KeepAlive};
 use super::status::{attempt_error, too_large};
 use super::stubs::objects;
 use crate::error::AttemptError;
@@ -39,8 +40,7 @@ pub(crate) enum ConnectionUse {
     Requests,
     /// One long stream alone.
     OneStream,
-    /// A subscription, which notices by itself that nothing comes. No pings: over a slow connection their answers wait for long behind what
-    /// was sent before.
+    /// A subscription. It has no keep-alive, because it notices a silent server by itself.
     #[cfg(feature = "subscriber")]
     Subscription,
     /// All long streams that got no connection of their own.
@@ -51,6 +51,7 @@ pub(crate) enum ConnectionUse {
 #[derive(Debug)]
 pub(crate) struct Servers {
     settings: Settings,
+    congestion: Congestion,
     known: RwLock<HashMap<String, Arc<Server>>>,
 }
 
@@ -58,6 +59,7 @@ impl Servers {
     pub fn new(settings: Settings) -> Servers {
         Servers {
             settings,
+            congestion: Congestion::default(),
             known: RwLock::default(),
         }
     }
@@ -73,7 +75,7 @@ impl Servers {
         if let Some(server) = known.get(address) {
             return Ok(server.clone());
         }
-        let server = Arc::new(Server::new(address, &self.settings)?);
+        let server = Arc::new(Server::new(address, &self.settings, &self.congestion)?);
         if known.len() >= SERVERS_MAX {
             // Addresses of servers that moved away; one that is needed again connects again.
             known.retain(|_, server| Arc::strong_count(server) > 1);
@@ -91,9 +93,9 @@ struct Connection {
 }
 
 impl Connection {
-    fn to(endpoint: &Endpoint, settings: &Settings) -> Connection {
+    fn to(endpoint: &Endpoint, server: &Server) -> Connection {
         let task = ConnectionTask::start();
-        let channel = open(&endpoint.clone().executor(task.clone()), settings);
+        let channel = server.open(&endpoint.clone().executor(task.clone()), true);
         Connection { channel, task }
     }
 }
@@ -102,14 +104,12 @@ impl Connection {
 fn kept(
     connection: &Mutex<Option<Connection>>,
     endpoint: &Endpoint,
-    settings: &Settings,
+    server: &Server,
 ) -> Connection {
     let mut connection = connection.lock().unwrap_or_else(PoisonError::into_inner);
     match connection.as_ref() {
         Some(running) if !running.task.ended() => running.clone(),
-        _ => connection
-            .insert(Connection::to(endpoint, settings))
-            .clone(),
+        _ => connection.insert(Connection::to(endpoint, server)).clone(),
     }
 }
 
@@ -120,11 +120,10 @@ pub(crate) struct Server {
     connection: Mutex<Option<Connection>>,
     /// How long streams connect.
     long: Endpoint,
-    #[cfg(feature = "subscriber")]
-    subscription: Endpoint,
     /// For those that get no connection of their own.
     streams: Mutex<Option<Connection>>,
     settings: Settings,
+    congestion: Congestion,
     pipe: Mutex<Option<Arc<Pipe>>>,
     /// One permit for each `unit` bytes of a request, at least one for each request.
     in_flight: Semaphore,
@@ -132,22 +131,17 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    fn new(address: &str, settings: &Settings) -> Result<Server, AttemptError> {
-        let without_pings = Endpoint::from_shared(format!("http://{address}"))
+    fn new(
+        address: &str,
+        settings: &Settings,
+        congestion: &Congestion,
+    ) -> Result<Server, AttemptError> {
+        let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|error| AttemptError::NotSent(format!("'{address}' is no address: {error}")))?
-            .connect_timeout(settings.connect_timeout)
-            .tcp_nodelay(true)
             .initial_stream_window_size(4 * 1024 * 1024)
             .initial_connection_window_size(16 * 1024 * 1024);
-        let endpoint = without_pings
-            .clone()
-            .http2_keep_alive_interval(settings.keepalive_interval)
-            .keep_alive_timeout(settings.keepalive_timeout)
-            .keep_alive_while_idle(true);
         Ok(Server {
             address: address.to_string(),
-            #[cfg(feature = "subscriber")]
-            subscription: without_pings.initial_stream_window_size(LONG_STREAM_WINDOW),
             long: endpoint
                 .clone()
                 .initial_stream_window_size(LONG_STREAM_WINDOW),
@@ -155,6 +149,7 @@ impl Server {
             endpoint,
             connection: Mutex::default(),
             settings: settings.clone(),
+            congestion: congestion.clone(),
             pipe: Mutex::default(),
             in_flight: Semaphore::new(settings.in_flight_max),
             unit: (settings.in_flight_bytes_max / settings.in_flight_max).max(1),
@@ -166,17 +161,30 @@ impl Server {
     }
 
     fn connection(&self) -> Connection {
-        kept(&self.connection, &self.endpoint, &self.settings)
+        kept(&self.connection, &self.endpoint, self)
     }
 
     pub fn channel_for(&self, what: ConnectionUse) -> Channel {
         match what {
             ConnectionUse::Requests => self.channel(),
-            ConnectionUse::OneStream => open(&self.long, &self.settings),
+            ConnectionUse::OneStream => self.open(&self.long, true),
             #[cfg(feature = "subscriber")]
-            ConnectionUse::Subscription => open(&self.subscription, &self.settings),
-            ConnectionUse::Streams => kept(&self.streams, &self.long, &self.settings).channel,
+            ConnectionUse::Subscription => self.open(&self.long, false),
+            ConnectionUse::Streams => kept(&self.streams, &self.long, self).channel,
         }
+    }
+
+    /// A channel that connects when it is first used.
+    fn open(&self, endpoint: &Endpoint, with_keep_alive: bool) -> Channel {
+        let settings = &self.settings;
+        let keep_alive = with_keep_alive.then_some(KeepAlive {
+            interval: settings.keepalive_interval,
+            timeout: settings.keepalive_timeout,
+        });
+        let (tls, congestion) = (settings.tls.clone(), self.congestion.clone());
+        let connector = Connector::new(tls, settings.connect_timeout, keep_alive, congestion);
+        let (channel, monitor) = (connector.channel(endpoint), connector.monitor());
+        Channel::new(channel, settings.token.as_ref(), monitor)
     }
 
     /// Waits for room among what is in flight here, until the deadline. `bytes`: of the request's keys and values.
@@ -198,19 +206,18 @@ impl Server {
         }
     }
 
-    /// Sends one request `now`, and waits for its answer until then. The request is made where it is needed: each future that
+    /// Sends one request, and waits for its answer within the limit. The request is made where it is needed: each future that
     /// held it would be larger by its size. One with a trace goes alone: the metadata of a stream are those of all in it.
     pub async fn send(
         &self,
         request: impl FnOnce() -> stream_item::Kind,
         trace: Option<&TraceContext>,
-        now: Instant,
-        until: Instant,
+        limit: AttemptLimit,
     ) -> Result<stream_answer::Kind, AttemptError> {
         let answer = match self.settings.transport {
-            Transport::Stream if trace.is_none() => self.send_in_stream(request, now, until).await,
+            Transport::Stream if trace.is_none() => self.send_in_stream(request, limit).await,
             Transport::Stream | Transport::Unary => {
-                Box::pin(self.send_alone(request(), trace.cloned(), until)).await
+                Box::pin(self.send_alone(request(), trace.cloned(), limit)).await
             }
         };
         answer.map_err(|error| error.at(&self.address))
@@ -221,15 +228,14 @@ impl Server {
     async fn send_in_stream(
         &self,
         request: impl FnOnce() -> stream_item::Kind,
-        now: Instant,
-        until: Instant,
+        limit: AttemptLimit,
     ) -> Result<stream_answer::Kind, AttemptError> {
-        let pipe = self.pipe();
+        let (pipe, now) = (self.pipe(), limit.began());
         let (given, waiting) = {
             let request = request();
             (time_given(&request), pipe.send(request, now)?)
         };
-        let answer = waiting.until(until).await;
+        let answer = waiting.within(limit).await;
         if answer.as_ref().is_err_and(is_too_late) && now.elapsed() < given / 2 {
             self.leave(&pipe);
         }
@@ -251,7 +257,7 @@ impl Server {
             Some(open) if !open.closed() => open.clone(),
             _ => {
                 let Connection { channel, task } = self.connection();
-                let opened = Pipe::open(objects(channel), &task, &self.address, &self.settings);
+                let opened = Pipe::open(channel, &task, &self.address, &self.settings);
                 let opened = Arc::new(opened);
                 *pipe = Some(opened.clone());
                 opened
@@ -263,9 +269,10 @@ impl Server {
         &self,
         request: stream_item::Kind,
         trace: Option<TraceContext>,
-        until: Instant,
+        limit: AttemptLimit,
     ) -> Result<stream_answer::Kind, AttemptError> {
-        let mut stub = objects(self.channel());
+        let (channel, transfer) = self.channel().tracked();
+        let mut stub = objects(channel);
         let changes = matches!(request, stream_item::Kind::Execute(_));
         let answer = async {
             Ok(match request {
@@ -283,22 +290,13 @@ impl Server {
                 }
             })
         };
-        match timeout_at(until, answer).await {
-            Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(status)) => Err(too_large(&status, changes)
+        match transfer.run(limit, answer).await {
+            Some(Ok(answer)) => Ok(answer),
+            Some(Err(status)) => Err(too_large(&status, changes)
                 .unwrap_or_else(|| attempt_error(&self.address, &status))),
-            Err(_) => Err(AttemptError::Lost("the attempt's time passed".to_string())),
+            None => Err(AttemptError::Lost(transfer.why_timed_out(limit))),
         }
     }
-}
-
-/// A channel that connects when it is first used.
-fn open(endpoint: &Endpoint, settings: &Settings) -> Channel {
-    let channel = match &settings.tls {
-        Some(tls) => tls.channel(endpoint),
-        None => endpoint.connect_lazy(),
-    };
-    Channel::new(channel, settings.token.as_ref())
 }
 
 /// How long the server may take to begin a write; a read is never too late for it.

@@ -1,8 +1,6 @@
 //! The stubs of the services, with the bounds on their messages.
 
 use super::channel::Channel;
-#[cfg(feature = "subscriber")]
-use super::noted::Noted;
 use understudy_proto::limits::{
     INTERNAL_MESSAGE_BYTES_MAX, PUBLIC_MESSAGE_BYTES_MAX, REQUEST_LOG_RESPONSE_BYTES_MAX,
 };
@@ -28,10 +26,5 @@ pub(crate) fn request_log(channel: Channel) -> RequestLogClient<Channel> {
 
 /// Its answers hold whole objects, which may have several large components.
 pub(crate) fn distribution(channel: Channel) -> DistributionClient<Channel> {
-    DistributionClient::new(channel).max_decoding_message_size(4 * PUBLIC_MESSAGE_BYTES_MAX)
-}
-
-#[cfg(feature = "subscriber")]
-pub(crate) fn noted_distribution(channel: Noted) -> DistributionClient<Noted> {
     DistributionClient::new(channel).max_decoding_message_size(4 * PUBLIC_MESSAGE_BYTES_MAX)
 }

@@ -216,11 +216,10 @@ async fn confirmed_or_old(
     cluster: &Cluster,
 ) -> Result<(v1::StatusResponse, Option<CommandError>), CommandError> {
     let failed = |error| CommandError::of("asking for the cluster's status", &error);
-    let why = match tokio::time::timeout(STATUS_PATIENCE, cluster.status()).await {
-        Ok(Ok(status)) => return Ok((status, None)),
-        Ok(Err(error)) if error.class() != Class::Unavailable => return Err(failed(error)),
-        Ok(Err(error)) => error.to_string(),
-        Err(_) => "none that leads has answered".to_string(),
+    let why = match cluster.clone().retry_for(STATUS_PATIENCE).status().await {
+        Ok(status) => return Ok((status, None)),
+        Err(error) if error.class() != Class::Unavailable => return Err(failed(error)),
+        Err(error) => error.to_string(),
     };
     let old = cluster.clone().stale().status().await.map_err(failed)?;
     let error = CommandError::new(
@@ -467,7 +466,7 @@ async fn managers(verb: Managers) -> CommandResult {
             client,
         } => {
             for (flag, address) in [("--internal", &internal), ("--public", &public)] {
-                let checked = understudy_ports::config::split_address(address);
+                let checked = understudy_ports::config::check_remote_address(address);
                 checked.map_err(|why| {
                     CommandError::usage(format!("{flag}: {why}"), "nothing was changed")
                 })?;

@@ -5,6 +5,7 @@
 //! be remembered between two runs. `leases` keeps leases alive here while the source has them. `target` writes, and makes sure that
 //! nobody else's keys are taken for ours. Both ends are asked in etcd's protocol (`servers`); the source is never written to.
 
+mod channel;
 mod compare;
 mod follow;
 mod leases;
@@ -18,16 +19,19 @@ use super::client::{ClientFlags, Context, of_client, public_address};
 use super::exit::{CommandError, CommandResult, Exit};
 use super::output::{Output, note};
 use super::signals::StopSignals;
+use channel::Channel;
 use follow::Followed;
 use leases::Leases;
 use pages::Span;
 use serde_json::{Value, json};
-use servers::{Login, Servers};
+use servers::{Login, Servers, Timeouts};
 use source::{Source, SourceFlags};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use target::Target;
 use tokio::time::sleep;
+use understudy_client::progress::{Congestion, Connector};
+use understudy_proto::address::Endpoint;
 
 /// The key that marks a copy ends in its prefix, and has to fit.
 const PREFIX_BYTES_MAX: usize = 1_000;
@@ -67,9 +71,11 @@ pub async fn run(args: Args) -> CommandResult {
         return Err(CommandError::usage(what, todo));
     }
     let span = Span::of_prefix(&prefix);
-    let from = args.source.servers()?;
-    let deadline = Duration::from_millis(args.client.settings()?.deadline_ms);
     let context = args.client.connect().await?;
+    let from = args
+        .source
+        .servers(Timeouts::of(context.client.settings()))?;
+    let deadline = context.client.settings().deadline;
     let here = nodes(&args.client, &context).await?;
     let source = Source::reach(from, &span, deadline).await?;
     if here.reach(&span, deadline).await?.cluster_id == source.cluster_id {
@@ -101,15 +107,18 @@ async fn nodes(flags: &ClientFlags, context: &Context) -> Result<Servers, Comman
     let nodes = nodes.map_err(|error| CommandError::of("listing the nodes", &error))?;
     let there = nodes.nodes.iter().filter(|node| node.state != "removed");
     let there = there.map(|node| public_address(node, &config.site));
+    let (timeouts, congestion) = (Timeouts::of(&settings), Congestion::default());
     let mut channels = Vec::new();
     for address in there.chain(config.endpoints.iter().map(String::as_str)) {
-        let address = address.rsplit("://").next().unwrap_or_default();
+        let address = Endpoint::parse(address).map_or("", |endpoint| endpoint.address);
         let Some(endpoint) = servers::endpoint(address) else {
             continue;
         };
-        let channel = match &settings.tls {
-            Some(tls) => tls.channel(&endpoint),
-            None => endpoint.connect_lazy(),
+        let (tls, keep_alive) = (settings.tls.clone(), Some(timeouts.keep_alive));
+        let connector = Connector::new(tls, timeouts.connect, keep_alive, congestion.clone());
+        let channel = Channel {
+            inner: connector.channel(&endpoint),
+            monitor: connector.monitor(),
         };
         channels.push((address.to_string(), channel));
     }
@@ -117,7 +126,7 @@ async fn nodes(flags: &ClientFlags, context: &Context) -> Result<Servers, Comman
         Some(token) => Login::Token(format!("Bearer {}", token.text())),
         None => Login::Nobody,
     };
-    Servers::new("Understudy", channels, login)
+    Servers::new("Understudy", channels, login, timeouts)
 }
 
 impl Copying<'_> {

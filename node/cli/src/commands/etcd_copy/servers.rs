@@ -2,38 +2,65 @@
 //!
 //! So whatever is asked here may run twice. Trouble is told once, and so is its end.
 
+use super::channel::Channel;
 use super::pages::Span;
 use crate::commands::exit::{CommandError, Exit, one_line};
 use crate::commands::output::note;
 use parking_lot::Mutex;
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 use tonic::{Code, Request, Response, Status};
 use tonic_prost::ProstCodec;
+use understudy_client::Settings;
+use understudy_client::progress::{AttemptLimit, KeepAlive};
 use understudy_etcd::messages::etcdserverpb::kv_client::KvClient;
 use understudy_etcd::messages::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use understudy_etcd::refusal;
 
 /// Of one answer; a page that is larger is asked for in halves.
 pub const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Longer than the servers themselves try.
-const ATTEMPT_LIMIT: Duration = Duration::from_secs(10);
+/// How long an attempt may go without progress: longer than the servers themselves try.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// A copy has no deadline, so this only has to exceed every transfer.
+const ATTEMPT_DURATION_MAX: Duration = Duration::from_secs(24 * 3_600);
 const CONNECT_LIMIT: Duration = Duration::from_secs(3);
 /// etcd closes a connection that pings more often than every 5 s.
 const PING_EVERY: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(100);
+
+/// The timeouts of a copy. The client's settings can only make them longer.
+#[derive(Clone, Copy)]
+pub struct Timeouts {
+    attempt: Duration,
+    pub connect: Duration,
+    pub keep_alive: KeepAlive,
+}
+
+impl Timeouts {
+    pub fn of(settings: &Settings) -> Timeouts {
+        Timeouts {
+            attempt: settings.attempt_timeout.max(ATTEMPT_TIMEOUT),
+            connect: settings.connect_timeout.max(CONNECT_LIMIT),
+            keep_alive: KeepAlive {
+                interval: settings.keepalive_interval.max(PING_EVERY),
+                timeout: settings.keepalive_timeout.max(CONNECT_LIMIT),
+            },
+        }
+    }
+}
 
 pub struct Servers {
     /// For people: which end this is.
     name: &'static str,
     channels: Vec<(String, Channel)>,
     login: Login,
+    attempt_timeout: Duration,
     state: Mutex<State>,
 }
 
@@ -79,18 +106,9 @@ struct Authenticated {
     token: String,
 }
 
-/// Of `host:port`. What encrypts stands below it, so its scheme is always that of plain text.
+/// The endpoint of `host:port`. TLS is added by the connector, so the scheme is always that of plain text.
 pub fn endpoint(address: &str) -> Option<Endpoint> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
-    let uri = endpoint.uri();
-    let has_host = uri.host().is_some_and(|host| !host.is_empty());
-    let is_plain = uri.path() == "/" && uri.query().is_none() && !address.contains('@');
-    let is_address = has_host && is_plain && uri.port_u16().is_some_and(|port| port != 0);
-    let endpoint = endpoint
-        .connect_timeout(CONNECT_LIMIT)
-        .http2_keep_alive_interval(PING_EVERY)
-        .keep_alive_timeout(CONNECT_LIMIT);
-    is_address.then_some(endpoint)
+    Endpoint::from_shared(format!("http://{address}")).ok()
 }
 
 impl Servers {
@@ -98,6 +116,7 @@ impl Servers {
         name: &'static str,
         channels: Vec<(String, Channel)>,
         login: Login,
+        timeouts: Timeouts,
     ) -> Result<Servers, CommandError> {
         if channels.is_empty() {
             let what = format!("{name} has no address");
@@ -107,6 +126,7 @@ impl Servers {
             name,
             channels,
             login,
+            attempt_timeout: timeouts.attempt,
             state: Mutex::default(),
         })
     }
@@ -156,10 +176,13 @@ impl Servers {
     {
         loop {
             let turn = self.turn();
-            let attempt = async { call(self.connection(turn).await?).await };
+            let mut channel = self.channels[turn % self.channels.len()].1.clone();
+            let transfer = channel.monitor.track();
+            let attempt = async { call(self.connection(channel).await?).await };
             let silent = || Err(Status::deadline_exceeded("no answer in time"));
-            let answer = timeout(ATTEMPT_LIMIT, attempt).await;
-            match answer.unwrap_or_else(|_| silent()) {
+            let now = Instant::now();
+            let limit = AttemptLimit::new(now, self.attempt_timeout, now + ATTEMPT_DURATION_MAX);
+            match transfer.run(limit, attempt).await.unwrap_or_else(silent) {
                 Err(status) if self.may_pass(&status) => self.leave(turn, &why(&status)).await,
                 answer => {
                     self.on_answer();
@@ -215,8 +238,7 @@ impl Servers {
         state.was_reached = true;
     }
 
-    async fn connection(&self, turn: usize) -> Result<Connection, Status> {
-        let channel = self.channels[turn % self.channels.len()].1.clone();
+    async fn connection(&self, channel: Channel) -> Result<Connection, Status> {
         let known = self.state.lock().headers.clone();
         let headers = match known {
             Some(headers) => headers,

@@ -1,13 +1,16 @@
 //! The etcd that is copied: what the command line says of it, and how far it is.
 
+use super::channel::Channel;
 use super::pages::Span;
-use super::servers::{Credentials, Login, Servers, endpoint};
+use super::servers::{Credentials, Login, Servers, Timeouts, endpoint};
 use super::source_tls::Connector;
 use crate::commands::exit::{CommandError, Exit};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tonic::transport::Endpoint;
+use understudy_client::progress::Monitor;
+use understudy_proto::address;
 
 /// Of a file with a password, a key or certificates.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
@@ -41,18 +44,27 @@ pub struct Source {
 
 impl SourceFlags {
     /// Nobody is asked yet.
-    pub fn servers(&self) -> Result<Servers, CommandError> {
+    pub fn servers(&self, timeouts: Timeouts) -> Result<Servers, CommandError> {
         let members = self.from.iter().map(|member| self.member(member));
         let members: Vec<_> = members.collect::<Result<_, _>>()?;
         let own = self.from_cert.as_deref().zip(self.from_key.as_deref());
         let ca = self.from_ca.as_deref();
         let tls = ca.map(|ca| Connector::load(ca, own)).transpose()?;
-        let channel = |(address, endpoint): (String, Endpoint)| match &tls {
-            Some(tls) => (address, endpoint.connect_with_connector_lazy(tls.clone())),
-            None => (address, endpoint.connect_lazy()),
+        let channel = |(address, endpoint): (String, Endpoint)| {
+            let endpoint = endpoint
+                .connect_timeout(timeouts.connect)
+                .http2_keep_alive_interval(timeouts.keep_alive.interval)
+                .keep_alive_timeout(timeouts.keep_alive.timeout);
+            let inner = match &tls {
+                Some(tls) => endpoint.connect_with_connector_lazy(tls.clone()),
+                None => endpoint.connect_lazy(),
+            };
+            // etcd closes a connection that pings often, and nothing large is uploaded to it.
+            let monitor = Monitor::default();
+            (address, Channel { inner, monitor })
         };
         let channels = members.into_iter().map(channel).collect();
-        Servers::new("the source", channels, self.login()?)
+        Servers::new("the source", channels, self.login()?, timeouts)
     }
 
     fn member(&self, text: &str) -> Result<(String, Endpoint), CommandError> {
@@ -60,13 +72,13 @@ impl SourceFlags {
         let shown = text.rsplit('@').next().unwrap_or_default();
         let wrong = |todo: &str| CommandError::usage(format!("--from names {shown:?}"), todo);
         let form = "write HOST:PORT, http://HOST:PORT or https://HOST:PORT, without a user";
-        let address = match (text.split_once("://"), self.from_ca.is_some()) {
-            (None, _) => text,
-            (Some(("http", address)), false) | (Some(("https", address)), true) => address,
-            (Some(("http", _)), true) => return Err(wrong("write https, or leave --from-ca out")),
-            (Some(("https", _)), false) => return Err(wrong("name its CA with --from-ca")),
-            (Some(_), _) => return Err(wrong(form)),
-        };
+        let address::Endpoint { address, is_https } = address::Endpoint::parse(text)
+            .map_err(|why| CommandError::usage(format!("--from names {why}"), form))?;
+        match (is_https, self.from_ca.is_some()) {
+            (Some(false), true) => return Err(wrong("write https, or leave --from-ca out")),
+            (Some(true), false) => return Err(wrong("name its CA with --from-ca")),
+            _ => {}
+        }
         let endpoint = endpoint(address).ok_or_else(|| wrong(form))?;
         Ok((address.to_string(), endpoint))
     }

@@ -1,0 +1,236 @@
+//! Decides when an attempt has stalled. It reads no clock, and is consulted a few times per timeout.
+//!
+//! An attempt has stalled in two cases:
+//!
+//! - **The connection is silent.** No request and no response has moved on it for the timeout. This is how a frozen server is left.
+//! - **The request is stuck** at a server that serves others. The server has had the whole request for the timeout, and no part of the
+//!   response is on its way.
+//!
+//! Two pings establish the second case. The first is sent behind the request, and its acknowledgement starts the timeout. The second is sent
+//! when the timeout is over. Its acknowledgement queues behind everything that the server had sent by then, so a response that has not
+//! begun to arrive before it was not sent in time. The traffic of other requests therefore extends an attempt only while it is ahead of it.
+//!
+//! Requests that share a stream cannot tell whose response is arriving. But the server sends responses in the order in which they become
+//! ready. So a request is also stuck if the response to a request that was sent a whole timeout later has arrived.
+
+use super::link::LinkState;
+use std::time::Duration;
+use tokio::time::Instant;
+use understudy_proto::limits::DEADLINE_MS_MAX;
+
+/// An attempt is checked this many times per timeout. Most attempts end before their first check.
+const CHECKS_PER_TIMEOUT: u32 = 8;
+
+/// The limits of one attempt.
+#[derive(Clone, Copy, Debug)]
+pub struct AttemptLimit {
+    pub(super) began: Instant,
+    pub(super) timeout: Duration,
+    pub(super) deadline: Instant,
+}
+
+impl AttemptLimit {
+    /// The attempt may go without progress for `timeout`, and ends at `deadline` in any case.
+    pub fn new(began: Instant, timeout: Duration, deadline: Instant) -> AttemptLimit {
+        let timeout = timeout.min(Duration::from_millis(DEADLINE_MS_MAX));
+        AttemptLimit {
+            began,
+            timeout,
+            deadline,
+        }
+    }
+
+    pub(crate) fn began(&self) -> Instant {
+        self.began
+    }
+
+    pub(crate) fn first_check(&self) -> Instant {
+        self.check_after(self.began)
+    }
+
+    fn check_after(&self, now: Instant) -> Instant {
+        self.deadline.min(now + self.timeout / CHECKS_PER_TIMEOUT)
+    }
+}
+
+/// How far one request has come.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct CallState {
+    /// The whole request was written to the socket.
+    pub written: bool,
+    /// When bytes last arrived that may belong to its response.
+    pub received_at: Option<Instant>,
+    /// The start of the newest attempt on the same stream that has its response.
+    pub newest_answered: Option<Instant>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Stalled,
+    Wait { until: Instant, ping: bool },
+}
+
+#[derive(Debug)]
+pub(super) struct Stall {
+    limit: AttemptLimit,
+    /// The longest that congestion has made the timeout during this attempt.
+    silence_max: Duration,
+    /// By this time the server had read the whole request.
+    delivered: Option<Instant>,
+    /// The attempt waits for the acknowledgement of a ping that was sent at this time or later.
+    pinged: Option<Instant>,
+}
+
+impl Stall {
+    pub fn new(limit: AttemptLimit) -> Stall {
+        Stall {
+            limit,
+            silence_max: limit.timeout,
+            delivered: None,
+            pinged: None,
+        }
+    }
+
+    /// `extended_timeout`: the timeout as congestion extends it now.
+    pub fn check(
+        &mut self,
+        now: Instant,
+        extended_timeout: Duration,
+        link: LinkState,
+        call: CallState,
+    ) -> Verdict {
+        self.silence_max = self.silence_max.max(extended_timeout);
+        let active_at = latest(self.limit.began, link.active_at.max(call.received_at));
+        let end = self.limit.deadline.min(active_at + self.silence_max);
+        if now >= end {
+            return Verdict::Stalled;
+        }
+        if self.delivered.is_none() {
+            self.delivered = self.acknowledged(link);
+        }
+        let needs_ping = match self.delivered {
+            None => call.written,
+            Some(delivered) => {
+                let due = latest(delivered, call.received_at) + self.limit.timeout;
+                self.pinged = self.pinged.filter(|pinged| *pinged >= due);
+                let overtaken = call.newest_answered >= Some(delivered + self.limit.timeout);
+                if overtaken || self.acknowledged(link).is_some() {
+                    return Verdict::Stalled;
+                }
+                now >= due
+            }
+        };
+        let ping = needs_ping && self.pinged.is_none();
+        if ping {
+            self.pinged = Some(now);
+        }
+        let until = end.min(self.limit.check_after(now));
+        Verdict::Wait { until, ping }
+    }
+
+    fn acknowledged(&self, link: LinkState) -> Option<Instant> {
+        let round_trip = link.last_round_trip?;
+        (round_trip.sent >= self.pinged?).then_some(round_trip.acknowledged)
+    }
+}
+
+fn latest(time: Instant, other: Option<Instant>) -> Instant {
+    other.map_or(time, |other| other.max(time))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::link::RoundTrip;
+    use super::*;
+
+    const NEVER: u64 = u64::MAX;
+    const DEADLINE: u64 = 60_000;
+
+    /// What happens around an attempt with a timeout of 1 s. All times are milliseconds since its start.
+    #[derive(Clone, Copy)]
+    struct Story {
+        active_until: u64,
+        written_at: u64,
+        /// Acknowledgements queue until then.
+        queued_until: u64,
+        receives_until: u64,
+        /// Requests that are sent later get their responses at once.
+        others_answered: bool,
+        extended_timeout: u64,
+    }
+
+    const QUIET: Story = Story {
+        active_until: 0,
+        written_at: 0,
+        queued_until: 0,
+        receives_until: 0,
+        others_answered: false,
+        extended_timeout: 1_000,
+    };
+    const BUSY: Story = Story {
+        active_until: NEVER,
+        ..QUIET
+    };
+
+    fn stalls_at(story: Story) -> u64 {
+        let began = Instant::now();
+        let at = |ms: u64| began + Duration::from_millis(ms);
+        let mut stall = Stall::new(AttemptLimit::new(began, at(1_000) - began, at(DEADLINE)));
+        let (mut now, mut pinged) = (0, None);
+        loop {
+            let acknowledged = pinged.filter(|_| now >= story.queued_until);
+            let link = LinkState {
+                active_at: Some(at(now.min(story.active_until))),
+                last_round_trip: acknowledged.map(|sent: u64| RoundTrip {
+                    sent: at(sent),
+                    acknowledged: at(sent.max(story.queued_until)),
+                }),
+            };
+            let call = CallState {
+                written: now >= story.written_at,
+                received_at: Some(at(now.min(story.receives_until))),
+                newest_answered: story.others_answered.then(|| at(now)),
+            };
+            match stall.check(at(now), at(story.extended_timeout) - began, link, call) {
+                Verdict::Stalled => return now,
+                Verdict::Wait { until, ping } => {
+                    pinged = ping.then_some(now).or(pinged);
+                    now = (until - began).as_millis() as u64;
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_silent_server_is_left_one_timeout_after_the_last_progress() {
+        let mut frozen = QUIET;
+        frozen.queued_until = NEVER;
+        assert_eq!((stalls_at(QUIET), stalls_at(frozen)), (1_000, 1_000));
+        frozen.active_until = 7_010;
+        assert_eq!(stalls_at(frozen), 8_010);
+        frozen.extended_timeout = 2_500;
+        assert_eq!(stalls_at(frozen), 9_510);
+    }
+
+    #[test]
+    fn only_the_deadline_ends_a_transfer_that_advances() {
+        let [mut unwritten, mut in_buffers, mut download] = [BUSY; 3];
+        unwritten.written_at = NEVER;
+        in_buffers.queued_until = NEVER;
+        download.receives_until = NEVER;
+        for story in [unwritten, in_buffers, download] {
+            assert_eq!(stalls_at(story), DEADLINE);
+        }
+    }
+
+    #[test]
+    fn other_traffic_extends_an_attempt_only_while_it_is_ahead() {
+        assert_eq!(stalls_at(BUSY), 1_125);
+        let mut behind = BUSY;
+        behind.queued_until = 9_000;
+        assert_eq!(stalls_at(behind), 10_125);
+        let mut overtaken = BUSY;
+        (overtaken.receives_until, overtaken.others_answered) = (NEVER, true);
+        assert_eq!(stalls_at(overtaken), 1_000);
+    }
+}
