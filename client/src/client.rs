@@ -13,9 +13,9 @@ use crate::settings::Settings;
 use crate::shared::Shared;
 use std::sync::Arc;
 use std::time::Duration;
-use understudy_proto::ClientId;
 use understudy_proto::address::Endpoint;
 use understudy_proto::failure::Failure;
+use understudy_proto::{ClientId, ClusterId};
 
 /// A connection to a cluster. Clones share everything.
 #[derive(Clone, Debug)]
@@ -106,6 +106,12 @@ impl Client {
     /// Running the cluster.
     pub fn cluster(&self) -> Cluster {
         Cluster::new(self.session.clone())
+    }
+
+    /// The id of this client's cluster: [`Settings::cluster_id`], or else that of the first server that completed a request. `None`
+    /// before that, and while only servers of earlier versions have responded.
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        self.session.shared().servers.cluster().get()
     }
 
     pub fn settings(&self) -> &Settings {

@@ -59,7 +59,7 @@
 //! | | |
 //! |---|---|
 //! | `error`, `object`, `check`, `route`, `retry`, `request_ids`, `tokens` | pure, and also built without the feature `grpc` |
-//! | `access_token`, `tls`, `transport` | who the client is, and connections to single servers; a pipelined stream carries all requests that wait for one |
+//! | `access_token`, `tls`, `identity`, `transport` | who the client is, and connections to single servers; a pipelined stream carries all requests that wait for one |
 //! | `shared`, `routing` | whom to ask, and what next |
 //! | `session`, `namespace` | request ids, and how far reads have seen each shard |
 //! | `calls` | what is asked, a file each |
@@ -84,7 +84,9 @@ pub use object::{
 pub use settings::{Settings, Transport};
 pub use tokens::ShardTokens;
 pub use understudy_proto as proto;
-pub use understudy_proto::{ClientId, LogPosition, RequestId, Sequence, SubscriberId, v1};
+pub use understudy_proto::{
+    ClientId, ClusterId, LogPosition, RequestId, Sequence, SubscriberId, v1,
+};
 
 /// Names of the first release.
 #[doc(hidden)]
@@ -99,6 +101,9 @@ mod access_token;
 mod calls;
 #[cfg(feature = "grpc")]
 mod client;
+#[cfg(feature = "grpc")]
+#[doc(hidden)]
+pub mod identity;
 #[cfg(feature = "grpc")]
 mod namespace;
 #[cfg(feature = "grpc")]

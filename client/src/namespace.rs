@@ -65,7 +65,8 @@ impl Namespace {
         let names_nodes = |route: &Route| !route.nodes.is_empty();
         let route = self.cache.get_once(deadline, names_nodes).await?;
         let servers = self.shared().any_server(Some(&route));
-        Ok((Call::new(servers, deadline, Idempotent::Read), route))
+        let call = Call::new(servers, deadline, Idempotent::Read);
+        Ok((call.along(route.clone()), route))
     }
 
     pub(crate) fn shared(&self) -> &Arc<Shared> {

@@ -233,6 +233,14 @@ impl Route {
         self.nodes.get(&node).map(|node| node.address.as_str())
     }
 
+    /// The node that advertises this address. `None` if several do: then the address is a load balancer's, or has changed hands.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn node_at(&self, address: &str) -> Option<NodeId> {
+        let mut there = self.nodes.iter().filter(|(_, it)| it.address == address);
+        let (node, _) = there.next()?;
+        there.next().is_none().then_some(*node)
+    }
+
     pub fn shard_count(&self) -> u32 {
         self.shards.len() as u32
     }

@@ -68,7 +68,10 @@ class Cluster:
     """Some servers of a cluster. Any of them will do: a node that is not the primary passes the request on."""
 
     def __init__(self, endpoints):
-        self.channels = [grpc.insecure_channel(endpoint) for endpoint in endpoints]
+        self.endpoints = list(endpoints)
+        self.channels = [grpc.insecure_channel(endpoint) for endpoint in self.endpoints]
+        # The cluster's id, once a server has sent it. Servers of other clusters then refuse our requests.
+        self.metadata = []
         self.first = 0
         self.pool = self._reflect()
         self.client_id = uuid7()
@@ -116,8 +119,16 @@ class Cluster:
                 response_deserializer=answer.FromString,
             )
             try:
-                return stub(question, timeout=ATTEMPT_SECONDS)
+                response, call = stub.with_call(question, timeout=ATTEMPT_SECONDS, metadata=self.metadata)
+                if not self.metadata:
+                    self.metadata = [(key, value) for key, value in call.initial_metadata() if key == "understudy-cluster-id"]
+                return response
             except grpc.RpcError as error:
+                if "understudy-mismatch" in dict(error.trailing_metadata() or ()):
+                    # The address leads to the wrong server. A new channel resolves the name again.
+                    at = self.first % len(self.channels)
+                    channel.close()
+                    self.channels[at] = grpc.insecure_channel(self.endpoints[at])
                 info = self.error_info(error)
                 # Without our ErrorInfo nobody knows whether the request ran.
                 may_have_run |= info is None or info.metadata["applied"] != "no"

@@ -210,7 +210,7 @@ impl Follow {
             limit: self.remaining.unwrap_or(0),
             ..self.request.clone()
         };
-        let call = Call::new(servers, deadline, Idempotent::Read);
+        let call = Call::new(servers, deadline, Idempotent::Read).along(route.clone());
         let ask = move |channel| {
             let request = request.clone();
             async move { request_log(channel).follow(request).await }

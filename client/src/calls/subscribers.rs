@@ -75,6 +75,7 @@ impl Namespace {
         loop {
             let servers = shared.any_server(Some(&route));
             let call = Call::new(servers, deadline, kind).attempt(TELL_ATTEMPT);
+            let call = call.along(route.clone());
             let answer = any_server::call(shared, call, |channel| {
                 let request = request.clone();
                 async move { distribution(channel).tell(request).await }

@@ -6,6 +6,7 @@
 use super::managers;
 use crate::error::{AttemptError, Error};
 use crate::retry::Attempts;
+use crate::route::Route;
 use crate::shared::Shared;
 use crate::transport::channel::Channel;
 use crate::transport::progress::AttemptLimit;
@@ -19,8 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Response, Status};
-use understudy_proto::RequestId;
 use understudy_proto::failure::{Failure, Reason};
+use understudy_proto::{NodeId, RequestId};
 
 /// What a second attempt may do.
 #[derive(Clone, Copy, Debug)]
@@ -48,6 +49,8 @@ pub(crate) struct Call {
     connection: ConnectionUse,
     /// Of these servers something is wanted that no other passes on.
     only_there: bool,
+    /// Says which node is expected at an address.
+    route: Option<Arc<Route>>,
 }
 
 impl Call {
@@ -62,7 +65,14 @@ impl Call {
             attempt_min: Duration::ZERO,
             connection: ConnectionUse::default(),
             only_there: false,
+            route: None,
         }
+    }
+
+    /// The addresses of the nodes come from this route.
+    pub fn along(mut self, route: Arc<Route>) -> Call {
+        self.route = Some(route);
+        self
     }
 
     /// What is asked for is at these servers, and no other passes it on.
@@ -107,6 +117,12 @@ impl Call {
         may_be.then(|| shared.tunnel.through(Instant::now()))?
     }
 
+    /// Only the first round insists on a node. The route is not refreshed during a call and may be outdated, and any node of the cluster
+    /// can forward these calls.
+    fn expected_node(&self, address: &str, round: u32) -> Option<NodeId> {
+        self.route.as_ref().filter(|_| round == 0)?.node_at(address)
+    }
+
     /// The limits of an attempt that begins now.
     fn attempt_limit(&self, shared: &Shared) -> AttemptLimit {
         let now = Instant::now();
@@ -130,7 +146,16 @@ impl Call {
 }
 
 /// Asks server after server, round after round.
-pub(crate) async fn call<T, F, R>(shared: &Arc<Shared>, mut call: Call, ask: F) -> Result<T, Error>
+pub(crate) async fn call<T, F, R>(shared: &Arc<Shared>, call: Call, ask: F) -> Result<T, Error>
+where
+    F: Fn(Channel) -> R,
+    R: Future<Output = Result<Response<T>, Status>>,
+{
+    let result = all_rounds(shared, call, ask).await;
+    result.map_err(|error| shared.servers.cluster().explain(error))
+}
+
+async fn all_rounds<T, F, R>(shared: &Arc<Shared>, mut call: Call, ask: F) -> Result<T, Error>
 where
     F: Fn(Channel) -> R,
     R: Future<Output = Result<Response<T>, Status>>,
@@ -162,7 +187,7 @@ where
 {
     let limit = call.attempt_limit(shared);
     let asking = call.servers.iter();
-    let asking = asking.map(|address| attempt(shared, address, call.connection, limit, ask));
+    let asking = asking.map(|address| attempt(shared, address, None, call.connection, limit, ask));
     let mut answers: FuturesUnordered<_> = asking.collect();
     while let Some(answer) = answers.next().await {
         if let Ok(answer) = answer {
@@ -196,10 +221,17 @@ where
             continue;
         }
         let limit = call.attempt_limit(shared);
-        let error = match attempt(shared, &address, call.connection, limit, ask).await {
+        let node = call.expected_node(&address, round);
+        let error = match attempt(shared, &address, node, call.connection, limit, ask).await {
             Ok(answer) => return Ok(Some(answer)),
             Err(error) => error,
         };
+        if call
+            .way_round(shared)
+            .is_some_and(|tunnel| tunnel == address)
+        {
+            shared.tunnel.on_error(&address, None, &error);
+        }
         let is_cut_short = round > 0 && Instant::now() >= call.retry_until;
         if is_cut_short && !attempts.learns_at_the_end(&error) {
             return Err(attempts.give_up());
@@ -269,6 +301,7 @@ impl NotHere {
 async fn attempt<T, F, R>(
     shared: &Arc<Shared>,
     address: &str,
+    node: Option<NodeId>,
     connection: ConnectionUse,
     limit: AttemptLimit,
     ask: &F,
@@ -278,7 +311,7 @@ where
     R: Future<Output = Result<Response<T>, Status>>,
 {
     let server = shared.servers.at(address)?;
-    let (channel, transfer) = server.channel_for(connection).tracked();
+    let (channel, transfer) = server.channel_for(connection).expecting(node).tracked();
     match transfer.run(limit, ask(channel)).await {
         Some(Ok(response)) => {
             shared.answered(address);

@@ -101,7 +101,9 @@ impl Destination<'_> {
             return Err(AttemptError::NotSent(format!("node {node} has no address")));
         };
         let shared = self.cache.shared();
-        let through = shared.tunnel.through(Instant::now());
+        let through = shared.tunnel.choose_for(node, Instant::now());
+        let direct = route.as_deref().filter(|_| through.is_none());
+        let expected = direct.and_then(|route| route.node_at(address));
         let (address, forward) = match &through {
             Some(other) => (other.as_str(), true),
             None => (address, forward),
@@ -115,20 +117,26 @@ impl Destination<'_> {
         let left = self.deadline.saturating_duration_since(now);
         let margin = (left / 20).min(Duration::from_millis(100));
         let message = || request.message(self.index, forward, left - margin);
-        let answer = server.send(message, request.trace(), limit).await;
+        let answer = server.send(expected, message, request.trace(), limit).await;
         if through.is_none() {
             let answer = answer.map_err(|error| self.noted(node, error))?;
             shared.tunnel.answered_directly();
             return request.read(answer);
         }
-        match answer {
-            Err(error) if error.reason() == Some(Reason::Unimplemented) => {
-                shared.tunnel.is_none();
-                let why = format!("{address} is a manager, and node {node} was not reached");
-                Err(AttemptError::NotSent(why))
+        request.read(answer.map_err(|error| self.tunnel_failed(address, node, error))?)
+    }
+
+    /// The endpoint may not be a tunnel at all, so its lack of the service must not end the request.
+    fn tunnel_failed(&self, endpoint: &str, node: NodeId, error: AttemptError) -> AttemptError {
+        let tunnel = &self.cache.shared().tunnel;
+        tunnel.on_error(endpoint, Some(node), &error);
+        let error = match error {
+            AttemptError::Failure(failure) if failure.reason == Reason::Unimplemented => {
+                AttemptError::NotSent(failure.message)
             }
-            answer => request.read(answer?),
-        }
+            other => other,
+        };
+        error.noting("tried because an address that the cluster advertises was unreachable")
     }
 
     /// Of a node that was asked at its own address: where nobody answers, it is said whose that is.

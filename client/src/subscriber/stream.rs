@@ -6,6 +6,7 @@ use super::keeper::{Stop, StreamEvent};
 use super::open_stream::{OpenStream, TO_SAY_MAX, requests};
 use super::status::{Answered, Status};
 use crate::error::{AttemptError, Error};
+use crate::identity::Mismatch;
 use crate::namespace::Namespace;
 use crate::object::pair;
 use crate::retry::Backoff;
@@ -17,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use understudy_proto::failure::{Advice, Reason};
+use understudy_proto::failure::{Advice, Failure, Reason};
 use understudy_proto::scope::Scope;
 use understudy_proto::v1::SubscribeResponse;
 use understudy_proto::v1::subscribe_request::{Begin, Kind as Say};
@@ -78,6 +79,8 @@ enum Ended {
     Left,
     /// It never began, or fell silent: the next server may do better.
     Useless(Error),
+    /// The server belongs to another cluster.
+    OtherCluster(AttemptError),
     /// It worked until then.
     Broken(Error),
     /// What follows is to be told on another stream.
@@ -88,6 +91,8 @@ impl Subscribed {
     /// Until the other end of `end` is dropped.
     pub async fn run(mut self, mut end: oneshot::Receiver<()>) {
         let (mut at, mut failures) = (0, 0);
+        // Consecutive servers that belonged to another cluster.
+        let mut foreign = 0;
         loop {
             let mut servers = self.shared.seeds();
             let known = servers.clone();
@@ -117,6 +122,10 @@ impl Subscribed {
                     ended => ended,
                 },
             };
+            foreign = match ended {
+                Ended::OtherCluster(_) => foreign + 1,
+                _ => 0,
+            };
             let error = match ended {
                 Ended::Unneeded | Ended::Left => return,
                 Ended::Anew => {
@@ -132,6 +141,13 @@ impl Subscribed {
                     }
                     (at, failures) = (at + 1, failures + 1);
                     error
+                }
+                Ended::OtherCluster(error) => {
+                    (at, failures) = (at + 1, failures + 1);
+                    match foreign >= servers.len() {
+                        true => all_of_another_cluster(&error),
+                        false => Error::Unavailable(error),
+                    }
                 }
                 Ended::Broken(error) => {
                     (at, failures) = (0, 1);
@@ -208,6 +224,9 @@ impl Subscribed {
         let open_limit = OPEN_LIMIT.max(self.shared.settings.attempt_timeout);
         let heard = match timeout(open_limit, stub.subscribe(requests(begin, said))).await {
             Ok(Ok(answer)) => answer.into_inner(),
+            Ok(Err(status)) if Mismatch::of(&status) == Some(Mismatch::Cluster) => {
+                return Err(Ended::OtherCluster(attempt_error(address, &status)));
+            }
             Ok(Err(status)) => return useless(told(attempt_error(address, &status))),
             Err(_) => return useless(lost(address, "no answer in time")),
         };
@@ -361,6 +380,14 @@ fn standing(status: &Status) -> ReportedState {
 
 fn lost(address: &str, why: &str) -> Error {
     Error::Unavailable(AttemptError::Lost(why.to_string()).at(address))
+}
+
+fn all_of_another_cluster(last: &AttemptError) -> Error {
+    let why = format!(
+        "all servers belong to another cluster ({last}): correct the endpoints or the pinned cluster id, or remove the subscriber's cache to \
+         start over in that cluster"
+    );
+    Error::Refused(Failure::no(Reason::NotAllowed, why))
 }
 
 fn is_no_node(error: &Error) -> bool {

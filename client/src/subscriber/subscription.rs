@@ -212,6 +212,10 @@ impl Subscription {
                 Some(opened.map_err(|why| Error::Invalid(Failure::field("cache", why)))?)
             }
         };
+        let cached = opened.as_ref().and_then(|opened| opened.cache.of());
+        if let Some(cluster) = cached.and_then(|of| crate::ClusterId::from_slice(&of.cluster_id)) {
+            shared.servers.cluster().set(cluster);
+        }
         let id = opened
             .as_ref()
             .map_or_else(identity::draw, |opened| opened.cache.id());

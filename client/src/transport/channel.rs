@@ -1,26 +1,33 @@
-//! A channel that shows the client's token with each call.
+//! A channel that sends the client's token and the expected cluster id with each call.
 
+use super::expected_cluster::ExpectedCluster;
 use super::progress::{Monitor, Transfer};
 use crate::access_token::AccessToken;
+use crate::identity::{self, MemberId, ServerId};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use tonic::body::Body;
 use tonic::codegen::http::header::AUTHORIZATION;
 use tonic::codegen::http::{HeaderValue, Request, Response};
 use tonic::codegen::{BoxFuture, Service};
-use tonic::transport;
+use tonic::{Status, transport};
+use understudy_proto::NodeId;
 
 /// Clones share the connection.
 #[derive(Clone, Debug)]
 pub(crate) struct Channel {
-    inner: transport::Channel,
+    inner: identity::Channel,
     token: Option<HeaderValue>,
     monitor: Monitor,
+    cluster: Arc<ExpectedCluster>,
+    node: Option<NodeId>,
 }
 
 impl Channel {
     pub fn new(
-        inner: transport::Channel,
+        inner: identity::Channel,
         token: Option<&AccessToken>,
+        cluster: Arc<ExpectedCluster>,
         monitor: Monitor,
     ) -> Channel {
         let token = token.map(AccessToken::header);
@@ -28,7 +35,14 @@ impl Channel {
             inner,
             token,
             monitor,
+            cluster,
+            node: None,
         }
+    }
+
+    /// With `None`, any member of the cluster may respond.
+    pub fn expecting(self, node: Option<NodeId>) -> Channel {
+        Channel { node, ..self }
     }
 
     /// The channel for one call, and the progress of that call.
@@ -51,7 +65,18 @@ impl Service<Request<Body>> for Channel {
         if let Some(token) = &self.token {
             request.headers_mut().insert(AUTHORIZATION, token.clone());
         }
-        self.monitor
-            .call(request, |request| self.inner.call(request))
+        let expected = ServerId {
+            cluster: self.cluster.get(),
+            member: self.node.map(MemberId::Node),
+        };
+        let (mut inner, cluster) = (self.inner.expecting(expected), self.cluster.clone());
+        let response = self.monitor.call(request, |request| inner.call(request));
+        Box::pin(async move {
+            let response = response.await?;
+            match cluster.on_response(inner.address(), expected, response.headers()) {
+                Ok(()) => Ok(response),
+                Err(failure) => Ok(Status::from(failure).into_http()),
+            }
+        })
     }
 }

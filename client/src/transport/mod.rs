@@ -2,6 +2,7 @@
 
 pub(crate) mod channel;
 mod connection_task;
+pub(crate) mod expected_cluster;
 mod pending_requests;
 pub(crate) mod pipe;
 pub mod progress;

@@ -8,7 +8,7 @@ use super::channel::Channel;
 use super::connection_task::{ConnectionTask, let_others_go};
 use super::pending_requests::PendingRequests;
 use super::progress::{AttemptLimit, CallState, Transfer};
-use super::status::attempt_error;
+use super::status::{attempt_error, is_wrong_server};
 use super::stubs::objects;
 use crate::error::AttemptError;
 use crate::settings::Settings;
@@ -271,6 +271,11 @@ async fn read_answers(
 ) {
     let why = match stub.execute_stream(outgoing).await {
         Ok(response) => deliver_all(response.into_inner(), &address, &pending).await,
+        Err(status) if is_wrong_server(&status) => {
+            let refused = AttemptError::NotSent(why(&address, &status));
+            let woken = lock(&pending).close(|_| Err(refused.clone()));
+            return wake(woken);
+        }
         Err(status) => why(&address, &status),
     };
     close(&pending, &why);

@@ -5,11 +5,13 @@
 
 use super::channel::Channel;
 use super::connection_task::ConnectionTask;
+use super::expected_cluster::ExpectedCluster;
 use super::pipe::Pipe;
 use super::progress::{AttemptLimit, Congestion, Connector, KeepAlive};
 use super::status::{attempt_error, too_large};
 use super::stubs::objects;
 use crate::error::AttemptError;
+use crate::identity;
 use crate::settings::{Settings, Transport};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -19,6 +21,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Request;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Endpoint;
+use understudy_proto::NodeId;
 use understudy_proto::failure::{Applied, Reason};
 use understudy_proto::v1::{stream_answer, stream_item};
 
@@ -52,16 +55,26 @@ pub(crate) enum ConnectionUse {
 pub(crate) struct Servers {
     settings: Settings,
     congestion: Congestion,
+    cluster: Arc<ExpectedCluster>,
     known: RwLock<HashMap<String, Arc<Server>>>,
 }
 
 impl Servers {
     pub fn new(settings: Settings) -> Servers {
+        let cluster = Arc::<ExpectedCluster>::default();
+        if let Some(pinned) = settings.cluster_id {
+            cluster.set(pinned);
+        }
         Servers {
             settings,
             congestion: Congestion::default(),
+            cluster,
             known: RwLock::default(),
         }
+    }
+
+    pub fn cluster(&self) -> &ExpectedCluster {
+        &self.cluster
     }
 
     /// The server at host:port.
@@ -75,7 +88,12 @@ impl Servers {
         if let Some(server) = known.get(address) {
             return Ok(server.clone());
         }
-        let server = Arc::new(Server::new(address, &self.settings, &self.congestion)?);
+        let server = Arc::new(Server::new(
+            address,
+            &self.settings,
+            &self.congestion,
+            &self.cluster,
+        )?);
         if known.len() >= SERVERS_MAX {
             // Addresses of servers that moved away; one that is needed again connects again.
             known.retain(|_, server| Arc::strong_count(server) > 1);
@@ -116,6 +134,7 @@ fn kept(
 #[derive(Debug)]
 pub(crate) struct Server {
     address: String,
+    cluster: Arc<ExpectedCluster>,
     endpoint: Endpoint,
     connection: Mutex<Option<Connection>>,
     /// How long streams connect.
@@ -135,6 +154,7 @@ impl Server {
         address: &str,
         settings: &Settings,
         congestion: &Congestion,
+        cluster: &Arc<ExpectedCluster>,
     ) -> Result<Server, AttemptError> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|error| AttemptError::NotSent(format!("'{address}' is no address: {error}")))?
@@ -142,6 +162,7 @@ impl Server {
             .initial_connection_window_size(16 * 1024 * 1024);
         Ok(Server {
             address: address.to_string(),
+            cluster: cluster.clone(),
             long: endpoint
                 .clone()
                 .initial_stream_window_size(LONG_STREAM_WINDOW),
@@ -183,8 +204,14 @@ impl Server {
         });
         let (tls, congestion) = (settings.tls.clone(), self.congestion.clone());
         let connector = Connector::new(tls, settings.connect_timeout, keep_alive, congestion);
-        let (channel, monitor) = (connector.channel(endpoint), connector.monitor());
-        Channel::new(channel, settings.token.as_ref(), monitor)
+        let (endpoint, monitor) = (endpoint.clone(), connector.monitor());
+        let channel = identity::Channel::new(&self.address, move || connector.channel(&endpoint));
+        Channel::new(
+            channel,
+            settings.token.as_ref(),
+            self.cluster.clone(),
+            monitor,
+        )
     }
 
     /// Waits for room among what is in flight here, until the deadline. `bytes`: of the request's keys and values.
@@ -208,16 +235,18 @@ impl Server {
 
     /// Sends one request, and waits for its answer within the limit. The request is made where it is needed: each future that
     /// held it would be larger by its size. One with a trace goes alone: the metadata of a stream are those of all in it.
+    /// `node` is the node that is expected at this address.
     pub async fn send(
         &self,
+        node: Option<NodeId>,
         request: impl FnOnce() -> stream_item::Kind,
         trace: Option<&TraceContext>,
         limit: AttemptLimit,
     ) -> Result<stream_answer::Kind, AttemptError> {
         let answer = match self.settings.transport {
-            Transport::Stream if trace.is_none() => self.send_in_stream(request, limit).await,
+            Transport::Stream if trace.is_none() => self.send_in_stream(node, request, limit).await,
             Transport::Stream | Transport::Unary => {
-                Box::pin(self.send_alone(request(), trace.cloned(), limit)).await
+                Box::pin(self.send_alone(node, request(), trace.cloned(), limit)).await
             }
         };
         answer.map_err(|error| error.at(&self.address))
@@ -227,10 +256,11 @@ impl Server {
     /// clock stood still, as it does while a laptop sleeps, all that is sent from then on seems to come late: another stream is begun.
     async fn send_in_stream(
         &self,
+        node: Option<NodeId>,
         request: impl FnOnce() -> stream_item::Kind,
         limit: AttemptLimit,
     ) -> Result<stream_answer::Kind, AttemptError> {
-        let (pipe, now) = (self.pipe(), limit.began());
+        let (pipe, now) = (self.pipe(node), limit.began());
         let (given, waiting) = {
             let request = request();
             (time_given(&request), pipe.send(request, now)?)
@@ -250,14 +280,19 @@ impl Server {
         }
     }
 
-    /// The open pipe, or a new one after a break.
-    fn pipe(&self) -> Arc<Pipe> {
+    /// The open pipe, or a new one after a break. The server checks `node` once, when the stream opens.
+    fn pipe(&self, node: Option<NodeId>) -> Arc<Pipe> {
         let mut pipe = self.pipe.lock().unwrap_or_else(PoisonError::into_inner);
         match pipe.as_ref() {
             Some(open) if !open.closed() => open.clone(),
             _ => {
                 let Connection { channel, task } = self.connection();
-                let opened = Pipe::open(channel, &task, &self.address, &self.settings);
+                let opened = Pipe::open(
+                    channel.expecting(node),
+                    &task,
+                    &self.address,
+                    &self.settings,
+                );
                 let opened = Arc::new(opened);
                 *pipe = Some(opened.clone());
                 opened
@@ -267,11 +302,12 @@ impl Server {
 
     async fn send_alone(
         &self,
+        node: Option<NodeId>,
         request: stream_item::Kind,
         trace: Option<TraceContext>,
         limit: AttemptLimit,
     ) -> Result<stream_answer::Kind, AttemptError> {
-        let (channel, transfer) = self.channel().tracked();
+        let (channel, transfer) = self.channel().expecting(node).tracked();
         let mut stub = objects(channel);
         let changes = matches!(request, stream_item::Kind::Execute(_));
         let answer = async {

@@ -14,6 +14,7 @@ use understudy_ports::channels::Channels;
 use understudy_ports::clock;
 use understudy_ports::connector::Connector;
 use understudy_ports::data_folder::{DataFolder, Role, replacement};
+use understudy_ports::identity::ServerId;
 use understudy_ports::process::RoleError;
 use understudy_ports::wire::manager_calls::MANAGER_BINDINGS;
 use understudy_proto::v1::replica_client::ReplicaClient;
@@ -180,7 +181,7 @@ async fn ask_all(
     while !next.is_empty() {
         let channels = &channels;
         let asking = next.iter().map(|address| async move {
-            let channel = channels.get(address);
+            let channel = channels.get(address, ServerId::any_member(cluster));
             let answer = match channel {
                 Ok(channel) => inventory::ask(channel, cluster, NODE_LIMIT).await,
                 Err(why) => Err(why),
@@ -215,7 +216,7 @@ async fn heard_of(
     let running = report.nodes.iter();
     let running = running.filter(|node| node.answered == NodeResponse::Runs);
     let asking = running.map(|node| {
-        let channel = channels.get(&node.address);
+        let channel = channels.get(&node.address, ServerId::node(cluster, node.node));
         async move {
             let request = ControlRequest {
                 cluster_id: Bytes::copy_from_slice(&cluster.to_bytes()),

@@ -4,6 +4,7 @@
 //! the window that all streams of a connection share.
 
 use crate::connector::{Connector, kept_alive};
+use crate::identity::{Channel, ServerId};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::fmt;
@@ -11,7 +12,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tonic::transport::Channel;
 use understudy_proto::limits::LONG_STREAM_CONNECTIONS_MAX;
 
 const STREAM_WINDOW: u32 = 4 * 1024 * 1024;
@@ -92,9 +92,10 @@ impl Channels {
         }
     }
 
-    /// The connection to `host:port`. An error: that is no address.
-    pub fn get(&self, address: &str) -> Result<Channel, String> {
-        self.one_of(&self.open, address, STREAM_WINDOW, Instant::now())
+    /// The connection to `host:port`, for requests to the `expected` server. An error: that is no address.
+    pub fn get(&self, address: &str, expected: ServerId) -> Result<Channel, String> {
+        let channel = self.one_of(&self.open, address, STREAM_WINDOW, Instant::now())?;
+        Ok(channel.expecting(expected))
     }
 
     fn one_of(
@@ -120,9 +121,10 @@ impl Channels {
 
     fn connect(&self, address: &str, stream_window: u32) -> Result<Channel, String> {
         let _there = self.runtime.as_ref().map(Handle::enter);
-        self.connector.channel(address, |endpoint| {
-            kept_alive(endpoint, self.connector.timeouts().keepalive())
-                .keep_alive_timeout(self.ping_timeout)
+        let (interval, timeout) = (self.connector.timeouts().keepalive(), self.ping_timeout);
+        self.connector.checked_channel(address, move |endpoint| {
+            kept_alive(endpoint, interval)
+                .keep_alive_timeout(timeout)
                 .initial_stream_window_size(stream_window)
                 .initial_connection_window_size(16 * 1024 * 1024)
         })
@@ -130,8 +132,12 @@ impl Channels {
 }
 
 impl Apart {
-    /// The reader's connection to `host:port`.
-    pub fn get(&self, address: &str) -> Result<Channel, String> {
+    /// The reader's connection to `host:port`, for requests to the `expected` server.
+    pub fn get(&self, address: &str, expected: ServerId) -> Result<Channel, String> {
+        Ok(self.connection(address)?.expecting(expected))
+    }
+
+    fn connection(&self, address: &str) -> Result<Channel, String> {
         let mut own = self.own.lock();
         if let Some((channel, _)) = own.get(address) {
             return Ok(channel.clone());

@@ -432,6 +432,9 @@ section! {
     pub struct ClientConfig {
         /// Some nodes or managers, http://host:port. The client uses the first one that answers.
         endpoints: Vec<String> = vec!["http://127.0.0.1:7420".to_string()],
+        /// The id of the cluster, as `understudy cluster status` shows it. Servers of other clusters refuse the requests. Empty: the
+        /// cluster that responds first.
+        cluster_id: String = String::new(),
         /// The namespace of the objects.
         namespace: String = "default".to_string(),
         /// The site of this client. Servers of the same site give it their inside addresses.
@@ -707,6 +710,7 @@ impl ClientConfig {
             checks.bad("endpoints", Endpoint::parse(endpoint).err().as_ref());
         }
         checks.numbers(self);
+        checks.cluster_id(&self.cluster_id);
         checks.one_of("output", &self.output, &["table", "json"]);
         checks.tls_of_client(&self.tls);
         checks.otlp(&self.tracing.otlp);

@@ -1,6 +1,7 @@
 //! How a process reaches others: an address becomes a channel, in plain text or over TLS.
 
 use crate::config::Network;
+use crate::identity;
 use crate::share::MEMBER;
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,11 +81,29 @@ impl Connector {
         address: &str,
         shape: impl FnOnce(Endpoint) -> Endpoint,
     ) -> Result<Channel, String> {
+        Ok((self.open)(&self.endpoint(address, shape)?))
+    }
+
+    /// Like [`Connector::channel`], for a connection to a particular cluster or member.
+    pub fn checked_channel(
+        &self,
+        address: &str,
+        shape: impl FnOnce(Endpoint) -> Endpoint,
+    ) -> Result<identity::Channel, String> {
+        let (endpoint, open) = (self.endpoint(address, shape)?, self.open.clone());
+        Ok(identity::Channel::new(address, move || open(&endpoint)))
+    }
+
+    fn endpoint(
+        &self,
+        address: &str,
+        shape: impl FnOnce(Endpoint) -> Endpoint,
+    ) -> Result<Endpoint, String> {
         let mut endpoint = shape((self.find)(address)?);
         if self.member {
             endpoint = endpoint.user_agent(MEMBER).map_err(|e| e.to_string())?;
         }
-        Ok((self.open)(&endpoint))
+        Ok(endpoint)
     }
 }
 

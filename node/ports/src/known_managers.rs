@@ -5,6 +5,7 @@
 //! meanwhile, the nodes that it heard of are asked.
 
 use crate::channels::Channels;
+use crate::identity::ServerId;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -130,6 +131,15 @@ impl KnownManagers {
         there.next().map(|(id, _)| id)
     }
 
+    /// The cluster that has a manager at this address, if exactly one is known to.
+    pub fn cluster_at(&self, address: &str) -> Option<ClusterId> {
+        let heard = self.inner.heard.read();
+        let is_there = |known: &ClusterManagers| known.managers.values().any(|at| at == address);
+        let mut clusters = heard.iter().filter(|(_, known)| is_there(known));
+        let (cluster, _) = clusters.next()?;
+        clusters.next().is_none().then_some(*cluster)
+    }
+
     /// Another number after every change.
     pub fn edition(&self) -> u64 {
         self.inner.edition.load(SeqCst)
@@ -247,7 +257,8 @@ impl KnownManagers {
         cluster: ClusterId,
         node: String,
     ) -> Option<ManagerList> {
-        let mut client = ReplicaClient::new(channels.get(&node).ok()?);
+        let mut client =
+            ReplicaClient::new(channels.get(&node, ServerId::any_member(cluster)).ok()?);
         let request = ControlRequest {
             cluster_id: Bytes::copy_from_slice(&cluster.to_bytes()),
             managers: Some(self.version(Some(cluster))),

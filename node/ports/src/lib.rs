@@ -3,6 +3,7 @@
 
 // Who reaches the process, and what he may.
 pub mod access;
+pub mod identity;
 pub mod listening;
 pub mod ports;
 pub mod share;

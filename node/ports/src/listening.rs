@@ -7,6 +7,7 @@
 
 mod connection;
 mod counted;
+mod identified;
 mod limits;
 mod listener;
 mod pieces;
@@ -23,6 +24,7 @@ use crate::config::Network;
 use crate::stop::Stop;
 use counted::Counted;
 use futures::stream::{Stream, unfold};
+use identified::Identified;
 use port::Moved;
 use std::io;
 use std::time::Duration;
@@ -75,7 +77,7 @@ pub async fn serve(
     stop: Stop,
 ) -> Result<(), tonic::transport::Error> {
     let http1 = listener.http1;
-    let services = Counted::new(routes.prepare(), Guard::new(listener.access.clone()));
+    let services = layered(routes, &listener);
     let incoming = connections(listener, connections_max);
     serve_these(server.accept_http1(http1), services, incoming, stop).await
 }
@@ -90,7 +92,7 @@ pub async fn serve_on(
     stop: Stop,
 ) -> Result<(), tonic::transport::Error> {
     let server = server.accept_http1(listener.http1);
-    let services = Counted::new(routes.prepare(), Guard::new(listener.access.clone()));
+    let services = layered(routes, &listener);
     assert!(
         !runtimes.is_empty(),
         "somebody has to serve the connections"
@@ -132,9 +134,14 @@ pub async fn serve_on(
     Ok(())
 }
 
+fn layered(routes: Routes, listener: &Listener) -> Identified {
+    let counted = Counted::new(routes.prepare(), Guard::new(listener.access.clone()));
+    Identified::new(counted, listener.own_id.clone())
+}
+
 async fn serve_these(
     server: Server,
-    services: Counted,
+    services: Identified,
     incoming: impl Stream<Item = io::Result<Connection>>,
     stop: Stop,
 ) -> Result<(), tonic::transport::Error> {

@@ -26,9 +26,9 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 use understudy_ports::channels::Channels;
+use understudy_ports::identity::{Channel, ServerId};
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX;
 use understudy_proto::no_answer::why_no_answer;
@@ -173,7 +173,8 @@ impl Peers {
         let Some(address) = self.directory.read().internal_address(to) else {
             return Ended::NotOpened("its address is not known".to_string());
         };
-        let channel = match self.channels.get(&address) {
+        let expected = ServerId::node(self.cluster, to);
+        let channel = match self.channels.get(&address, expected) {
             Ok(channel) => channel,
             Err(why) => return Ended::NotOpened(why),
         };
@@ -187,7 +188,7 @@ impl Peers {
             }
             Err(status) if status.code() == Code::Unimplemented => {
                 // Without a window, a ping may wait behind megabytes.
-                match self.channels.for_transfers().get(&address) {
+                match self.channels.for_transfers().get(&address, expected) {
                     Ok(channel) => self.stream_without_receipts(channel, to, outbox).await,
                     Err(why) => return Ended::NotOpened(why),
                 }

@@ -150,6 +150,10 @@ const BANS: &[Ban] = &[
                 "what a certificate says, and whether it counts, is read in one place for both ends of a connection",
             ),
             (
+                "node/ports/src/identity.rs",
+                "clients and servers send and compare cluster and member ids with the same code",
+            ),
+            (
                 "node/ports/src/json",
                 "shows answers as clients have them, to commands and over HTTP alike",
             ),

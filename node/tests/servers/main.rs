@@ -1,6 +1,7 @@
 //! Servers inside the test's own process, on loopback: the managers with all their services, and what both ends of a connection say.
 
 mod access;
+mod addresses;
 mod consent;
 mod earlier_attempts;
 mod etcd;

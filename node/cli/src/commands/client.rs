@@ -18,6 +18,9 @@ pub struct ClientFlags {
     /// Some nodes or managers, http://host:port. The first that answers is used [UNDERSTUDY_ENDPOINTS]
     #[arg(long, short = 'e', value_name = "LIST", value_delimiter = ',')]
     pub endpoints: Option<Vec<String>>,
+    /// Use only the cluster with this id, which `cluster status` shows [UNDERSTUDY_CLUSTER_ID]
+    #[arg(long, value_name = "ID")]
+    pub cluster_id: Option<String>,
     /// The namespace of the objects [UNDERSTUDY_NAMESPACE; default: default]
     #[arg(long, short = 'n', value_name = "NAME")]
     pub namespace: Option<String>,
@@ -132,6 +135,7 @@ pub fn of_client(config: &ClientConfig) -> Result<Settings, CommandError> {
             true => None,
             false => own_token(config)?,
         },
+        cluster_id: config.cluster_id.parse().ok(),
         site: config.site.clone(),
         deadline: Duration::from_millis(config.deadline_ms),
         attempt_timeout: Duration::from_millis(config.attempt_timeout_ms),
@@ -205,6 +209,7 @@ impl ClientFlags {
                 "endpoints",
                 self.endpoints.as_ref().map(|list| list.join(",")),
             ),
+            ("cluster_id", self.cluster_id.clone()),
             ("namespace", self.namespace.clone()),
             ("site", self.site.clone()),
             (

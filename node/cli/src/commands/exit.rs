@@ -94,6 +94,10 @@ impl CommandError {
                             .to_string()
                     }
                     Some(failure) if failure.reason == Reason::AwaitsConsent => awaits(failure),
+                    None if why.contains("cluster id mismatch") => {
+                        "check --endpoints and --cluster-id, and try again; a restored cluster has a new id"
+                            .to_string()
+                    }
                     // Every other command would be refused, too.
                     None if why.contains("certificate") => {
                         "do that, and try again; `understudy cert show FILE` says what a certificate is for"

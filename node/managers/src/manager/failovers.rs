@@ -11,6 +11,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use understudy_ports::channels::Channels;
 use understudy_ports::clock;
+use understudy_ports::identity::{MemberId, ServerId};
 use understudy_proto::limits::FAILOVERS_KEPT;
 use understudy_proto::v1::cluster_client::ClusterClient;
 use understudy_proto::v1::{FailoverInfo, ListFailoversRequest, ListFailoversResponse};
@@ -102,7 +103,8 @@ impl Failovers {
             let others = group.managers().into_iter();
             let others = others.filter(|manager| manager.id != group.id());
             for manager in others.filter(|manager| !manager.node.public_address.is_empty()) {
-                let Ok(channel) = channels.get(&manager.node.public_address) else {
+                let expected = ServerId::new(group.cluster(), MemberId::Manager(manager.id));
+                let Ok(channel) = channels.get(&manager.node.public_address, expected) else {
                     continue;
                 };
                 let mut client = ClusterClient::new(channel);

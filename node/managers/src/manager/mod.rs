@@ -87,7 +87,7 @@ async fn live(config: ManagerConfig, process: Process) -> Result<(), RoleError> 
     let internal = tokio::spawn(listening::serve(
         listening::server_with(&config.network),
         ports.internal(internal_routes(&group, control.clone())),
-        internal,
+        internal.identified(group.own_id()),
         connections_max.internal,
         ended.clone(),
     ));
@@ -112,7 +112,7 @@ async fn live(config: ManagerConfig, process: Process) -> Result<(), RoleError> 
     let public = tokio::spawn(listening::serve(
         listening::server_with(&config.network),
         routes,
-        public,
+        public.identified(group.own_id()),
         connections_max.public,
         ended,
     ));

@@ -4,6 +4,7 @@ use super::group::Group;
 use super::network::Lane;
 use bytes::Bytes;
 use std::time::Duration;
+use understudy_ports::identity::MemberId;
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX;
 use understudy_proto::no_answer::why_no_answer;
@@ -28,7 +29,9 @@ impl Group {
             Some((address, Bytes::copy_from_slice(&cluster.to_bytes())))
         });
         let (address, cluster_id) = known.ok_or("its node has another process or store now")?;
-        let channel = self.links().channel(&address, Lane::Calls)?;
+        let channel = self
+            .links()
+            .channel(&address, Lane::Calls, MemberId::Node(to.node))?;
         let mut client = ReplicaClient::new(channel)
             .max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX);

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
 use understudy_ports::clock;
+use understudy_ports::identity::{MemberId, ServerId};
 use understudy_ports::wire::manager_calls::{from_seen_tables, seen_tables};
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX;
@@ -131,8 +132,10 @@ impl Dispatcher {
         let Ok(permit) = self.calls.clone().try_acquire_owned() else {
             return;
         };
-        let channel = match self.group.links().channel(&agent, Lane::Calls) {
-            Ok(channel) => channel,
+        // Agents have no ids that would reveal a connection to the wrong one, so each request resolves the name again.
+        let expected = ServerId::new(self.group.identity().cluster(), MemberId::Agent);
+        let channel = match self.group.links().once(&agent) {
+            Ok(channel) => channel.expecting(expected),
             Err(why) => return tracing::warn!(%node, agent, why, "that is no address of an agent"),
         };
         tokio::spawn(async move {
@@ -170,7 +173,8 @@ impl Dispatcher {
             return;
         };
         let group = self.group.clone();
-        let channel = match self.group.links().channel(&address, Lane::Calls) {
+        let member = MemberId::Node(to.node);
+        let channel = match self.group.links().channel(&address, Lane::Calls, member) {
             Ok(channel) => channel,
             Err(why) => {
                 return tracing::warn!(%to, %address, %why, "a node's address cannot be used");

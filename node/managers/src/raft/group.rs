@@ -31,6 +31,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
+use understudy_ports::identity::{MemberId, OwnId, ServerId};
 use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_protocol::tables::{Answer, Envelope, Refusal};
 
@@ -229,6 +230,17 @@ impl Group {
 
     pub fn id(&self) -> u64 {
         self.inner.config.id
+    }
+
+    /// The ids by which the ports of this manager check requests.
+    pub fn own_id(&self) -> OwnId {
+        let (identity, member) = (self.inner.identity.clone(), MemberId::Manager(self.id()));
+        OwnId::new(move || ServerId::new(identity.cluster(), member))
+    }
+
+    /// `None` until this manager has learned which cluster it belongs to.
+    pub fn cluster(&self) -> Option<understudy_proto::ClusterId> {
+        self.inner.identity.cluster()
     }
 
     /// Raft's timing in this manager's own file, or what its disk needs.

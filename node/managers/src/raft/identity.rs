@@ -98,6 +98,10 @@ impl Identity {
         &self.admission
     }
 
+    pub(crate) fn cluster(&self) -> Option<ClusterId> {
+        self.stored.lock().cluster
+    }
+
     /// What a call bears.
     pub(crate) fn to_wire(&self) -> Vec<u8> {
         let stored = *self.stored.lock();

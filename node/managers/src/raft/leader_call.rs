@@ -5,13 +5,14 @@
 
 use super::codec;
 use super::group::Group;
-use super::network::Lane;
+use super::network::{Lane, Links};
 use super::types::{LogId, ManagerNode, check_length};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tonic::Status;
+use understudy_ports::identity::MemberId;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::no_answer::why_no_answer;
 use understudy_proto::v1::ForwardRequest;
@@ -184,9 +185,11 @@ async fn ask<Q: Serialize, A: DeserializeOwned>(
         kind: kind.into(),
         payload: codec::encode_bytes(&asked).map_err(internal)?,
     };
+    let member = group.leader().leader.map(MemberId::Manager);
     let mut client = group
         .links()
-        .client(&leader.internal_address, Lane::Calls)
+        .channel(&leader.internal_address, Lane::Calls, member)
+        .map(Links::client)
         .map_err(|why| Failure::no(Reason::PeerUnreachable, why))?;
     match tokio::time::timeout(limit, client.forward(request)).await {
         Ok(Ok(response)) => codec::decode(&response.into_inner().payload).map_err(internal),

@@ -14,6 +14,7 @@ use futures::future::join_all;
 use openraft::ChangeMembers;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use understudy_ports::identity::MemberId;
 use understudy_proto::failure::Failure;
 
 const ANSWER_LIMIT: Duration = Duration::from_millis(500);
@@ -60,7 +61,8 @@ impl Group {
 
     /// Whether that manager answers there, with the folder that it has in the group.
     async fn is_at(&self, id: u64, address: &str) -> bool {
-        let Ok(channel) = self.links().channel(address, Lane::Calls) else {
+        let member = MemberId::Manager(id);
+        let Ok(channel) = self.links().channel(address, Lane::Calls, member) else {
             return false;
         };
         let ProbeResult::Manager(met) = probe(channel, self.greet_request(), ANSWER_LIMIT).await

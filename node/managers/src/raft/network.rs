@@ -32,11 +32,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
-use tonic::transport::Channel;
 use tonic::{Code, Status};
 use understudy_ports::connector::{Connector, LARGE_REQUEST_BYTES, kept_alive};
+use understudy_ports::identity::{Channel, MemberId, ServerId};
 use understudy_ports::progress::Progress;
-use understudy_proto::failure::Failure;
+use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX;
 use understudy_proto::v1::raft_client::RaftClient;
 use understudy_proto::v1::raft_request::Kind;
@@ -133,11 +133,10 @@ impl Links {
         self.parts_sent.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn client(&self, address: &str, lane: Lane) -> Result<RaftClient<Channel>, String> {
-        let channel = self.channel(address, lane)?;
-        Ok(RaftClient::new(channel)
+    pub(crate) fn client(channel: Channel) -> RaftClient<Channel> {
+        RaftClient::new(channel)
             .max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX))
+            .max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX)
     }
 
     /// How long a connection may be silent before it gets a ping. Managers depend on each other more than nodes do.
@@ -147,12 +146,24 @@ impl Links {
 
     /// A connection of its own, for an address that may be nobody's.
     pub(super) fn once(&self, address: &str) -> Result<Channel, String> {
-        self.connector.channel(address, |endpoint| {
-            endpoint.connect_timeout(self.keepalive())
-        })
+        let timeout = self.keepalive();
+        self.connector
+            .checked_channel(address, move |endpoint| endpoint.connect_timeout(timeout))
     }
 
-    pub(super) fn channel(&self, address: &str, lane: Lane) -> Result<Channel, String> {
+    /// The shared connection to that address, for requests to `member` of this manager's cluster.
+    pub(super) fn channel(
+        &self,
+        address: &str,
+        lane: Lane,
+        member: impl Into<Option<MemberId>>,
+    ) -> Result<Channel, String> {
+        let (cluster, member) = (self.identity.cluster(), member.into());
+        let channel = self.connection(address, lane)?;
+        Ok(channel.expecting(ServerId { cluster, member }))
+    }
+
+    fn connection(&self, address: &str, lane: Lane) -> Result<Channel, String> {
         let mut channels = self.channels.lock();
         if let Some(channel) = channels.get(&(address.to_string(), lane)) {
             return Ok(channel.clone());
@@ -161,9 +172,9 @@ impl Links {
             Lane::Calls => self.keepalive(),
             Lane::Transfers => self.connector.timeouts().transfer_timeout(),
         };
-        let shape =
-            |endpoint| kept_alive(endpoint, self.keepalive()).keep_alive_timeout(ping_timeout);
-        let channel = self.connector.channel(address, shape)?;
+        let interval = self.keepalive();
+        let shape = move |endpoint| kept_alive(endpoint, interval).keep_alive_timeout(ping_timeout);
+        let channel = self.connector.checked_channel(address, shape)?;
         channels.insert((address.to_string(), lane), channel.clone());
         Ok(channel)
     }
@@ -239,20 +250,25 @@ impl Peer {
                 self.links.connector.timeouts().transfer_timeout(),
             ),
         };
-        let mut client = self.client(lane)?;
+        let channel = self.channel(lane)?;
+        let mut client = Links::client(channel.clone());
         let limit = limit + for_bytes(request.payload.len());
         let answer = with_own_limit(tokio::time::timeout(limit, client.call(request))).await;
         let answer = answer.map_err(|_| RPCError::Timeout(self.timeout(kind, limit)))?;
-        let answer = answer.map_err(|status| self.refused(&status))?;
+        let answer = answer.map_err(|status| self.refused(&channel, &status))?;
         self.check_counts(bound)?;
         codec::decode(&answer.into_inner().payload).map_err(|error| broken(&error))
     }
 
-    fn refused(&self, status: &Status) -> RPCError<TypeConfig> {
+    fn refused(&self, channel: &Channel, status: &Status) -> RPCError<TypeConfig> {
         let admission = self.links.identity.admission();
         let Some(refusal) = Failure::from_status(status) else {
             return failed(status);
         };
+        // The headers do not reveal a manager of another Raft group before the cluster is founded, or a manager of an earlier version.
+        if refusal.reason == Reason::NotAllowed {
+            channel.reconnect();
+        }
         if tells_of_loss(&refusal) {
             admission.set_back(&refusal.message);
         }
@@ -264,10 +280,11 @@ impl Peer {
         failed(status)
     }
 
-    fn client(&self, lane: Lane) -> Result<RaftClient<Channel>, RPCError<TypeConfig>> {
+    fn channel(&self, lane: Lane) -> Result<Channel, RPCError<TypeConfig>> {
         let address = self.links.place_of(self.target, &self.address);
-        let client = self.links.client(&address, lane);
-        client.map_err(|why| RPCError::Unreachable(Unreachable::from_string(why)))
+        let member = MemberId::Manager(self.target);
+        let channel = self.links.channel(&address, lane, member);
+        channel.map_err(|why| RPCError::Unreachable(Unreachable::from_string(why)))
     }
 
     fn timeout(&self, kind: Kind, timeout: Duration) -> Timeout<TypeConfig> {
@@ -291,7 +308,8 @@ impl Peer {
         data: Bytes,
         progress: Progress,
     ) -> Result<SnapshotResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let mut client = self.client(Lane::Transfers)?;
+        let channel = self.channel(Lane::Transfers)?;
+        let mut client = Links::client(channel.clone());
         let admission = self.links.identity.admission();
         let first = SnapshotChunk {
             cluster_id: self.links.identity.to_wire().into(),
@@ -308,7 +326,7 @@ impl Peer {
         let answer = client
             .install_snapshot(futures::stream::iter(parts))
             .await
-            .map_err(|status| self.refused(&status))?;
+            .map_err(|status| self.refused(&channel, &status))?;
         self.check_counts(bound)?;
         codec::decode(&answer.into_inner().payload).map_err(|error| broken(&error))
     }

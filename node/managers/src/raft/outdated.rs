@@ -38,6 +38,7 @@ use openraft::raft::linearizable_read::{Linearizer, ReadLogId};
 use openraft::vote::RaftLeaderId;
 use std::time::Duration;
 use tokio::time::timeout;
+use understudy_ports::identity::MemberId;
 use understudy_ports::wire::manager_calls::to_seen_tables;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::replica_client::ReplicaClient;
@@ -286,7 +287,8 @@ impl Group {
 
     async fn ask_node(&self, node: &NodeRow, request: ControlRequest) {
         let address = node.internal.seen_from("", &node.site);
-        let Ok(channel) = self.links().channel(address, Lane::Calls) else {
+        let member = MemberId::Node(node.id);
+        let Ok(channel) = self.links().channel(address, Lane::Calls, member) else {
             return;
         };
         // One that is away, or of an earlier version, tells nothing.

@@ -11,8 +11,8 @@ use std::fmt;
 use std::future::Future;
 use std::time::Duration;
 use tokio::time::timeout;
-use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
+use understudy_ports::identity::{Channel, MemberId, ServerId};
 use understudy_ports::wire::manager_calls::from_seen_tables;
 use understudy_proto::v1::agent_client::AgentClient;
 use understudy_proto::v1::cluster_client::ClusterClient;
@@ -79,6 +79,8 @@ pub(super) async fn probe(
 
 /// Each port serves something that no other does. Every question is empty, and so refused or only read.
 async fn other(channel: Channel, limit: Duration) -> ProbeResult {
+    // A refusal for the wrong ids would look as if the port had the service.
+    let channel = channel.expecting(ServerId::default());
     let raft = RaftRequest::default();
     let copy = ControlRequest::default();
     if knows(limit, RaftClient::new(channel.clone()).call(raft)).await {
@@ -164,17 +166,23 @@ impl Group {
         limit: Duration,
     ) -> impl Future<Output = ProbeResult> + Send + use<> {
         let at = node.internal_address.clone();
-        let channel = self.links().channel(&at, Lane::Calls);
+        let channel = self
+            .links()
+            .channel(&at, Lane::Calls, MemberId::Manager(id));
         let greet_request = self.greet_request();
         let group = self.clone();
         async move {
-            let found = match channel {
-                Ok(channel) => probe(channel, greet_request, limit).await,
-                Err(why) => ProbeResult::Unreachable(why),
+            let found = match &channel {
+                Ok(channel) => probe(channel.clone(), greet_request, limit).await,
+                Err(why) => ProbeResult::Unreachable(why.clone()),
             };
             // Also of another one than the group has there: the managers may have been recovered without this one.
             if let ProbeResult::Manager(met) = &found {
                 group.heed_greeting(met).await;
+                // Before the cluster is founded, only the greeting reveals a manager of another Raft group.
+                if let (Ok(channel), Err(_)) = (&channel, group.identity().check(&met.cluster_id)) {
+                    channel.reconnect();
+                }
             }
             match found {
                 ProbeResult::Manager(met) if met.manager != id => {

@@ -23,8 +23,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::time::Duration;
-use tonic::transport::Channel;
 use understudy_ports::connector::Connector;
+use understudy_ports::identity::Channel;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::raft_client::RaftClient;
 use understudy_proto::v1::{GreetRequest, RaftRequest};
@@ -90,7 +90,8 @@ impl LostManager {
     }
 
     async fn runs(&self, id: u64, address: &str, connector: &Connector) -> bool {
-        let Ok(channel) = connector.channel(address, |endpoint| endpoint.connect_timeout(LIMIT))
+        let Ok(channel) =
+            connector.checked_channel(address, |endpoint| endpoint.connect_timeout(LIMIT))
         else {
             return false;
         };

@@ -72,6 +72,13 @@ impl Checks {
         self.that(key, fits, &message);
     }
 
+    /// Accepts the empty text, which pins no cluster.
+    pub fn cluster_id(&mut self, id: &str) {
+        let fits = id.is_empty() || id.parse::<understudy_proto::ClusterId>().is_ok();
+        let message = "is not a cluster id: copy the UUID that `understudy cluster status` shows";
+        self.that("cluster_id", fits, message);
+    }
+
     pub fn folder(&mut self, folder: &Path) {
         let set = !folder.as_os_str().is_empty();
         self.that(

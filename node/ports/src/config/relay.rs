@@ -39,6 +39,8 @@ section! {
         data_dir: PathBuf = PathBuf::new(),
         /// Has to be set: host:port of the public ports of nodes or other relays. The relay follows the first one that answers.
         follow: Vec<String> = Vec::new(),
+        /// The id of the cluster to follow. Empty: the cluster of the relay's cache, or else the cluster that responds first.
+        cluster_id: String = String::new(),
         /// Has to be set: the distribution, an in_sync namespace with one shard.
         namespace: String = String::new(),
         /// Key prefixes that the relay keeps and serves, at most 64. Empty: all keys.
@@ -88,6 +90,7 @@ impl RelayConfig {
             "has to be set: the distribution that it relays",
         );
         checks.name("namespace", &self.namespace);
+        checks.cluster_id(&self.cluster_id);
         checks.bad(
             "scope",
             self.prefixes().err().map(|why| why.message).as_ref(),

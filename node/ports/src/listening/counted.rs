@@ -138,7 +138,7 @@ fn outcome(answer: &Response<Body>) -> Outcome {
     }
 }
 
-fn refusal(is_grpc: bool, failure: Failure) -> Response<Body> {
+pub(super) fn refusal(is_grpc: bool, failure: Failure) -> Response<Body> {
     match is_grpc {
         true => Status::from(failure).into_http(),
         false => told(status_of(&failure), &failure),
@@ -150,7 +150,7 @@ fn has_request_id(query: Option<&str>) -> bool {
     query.is_some_and(|query| query.split('&').any(|it| it.starts_with("request_id=")))
 }
 
-fn is_grpc(headers: &HeaderMap) -> bool {
+pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
     let kind = headers.get(CONTENT_TYPE);
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
@@ -175,7 +175,7 @@ fn told(status: StatusCode, failure: &Failure) -> Response<Body> {
     refusal.into_response().map(Body::new)
 }
 
-fn refused(refusal: Response<Body>) -> BoxFuture<Response<Answer>, Infallible> {
+pub(super) fn refused(refusal: Response<Body>) -> BoxFuture<Response<Answer>, Infallible> {
     let refusal = with_challenge(refusal).map(|body| Answer {
         body: Pieces::new(body),
         open: None,

@@ -1,6 +1,7 @@
 //! A bound port, and what a process wants of it: TLS, HTTP/1, shares, permissions.
 
 use crate::access::Access;
+use crate::identity::OwnId;
 use crate::share::Shares;
 use crate::tls::Acceptor;
 use std::io;
@@ -17,6 +18,7 @@ pub struct Listener {
     pub(super) http1: bool,
     pub(super) shares: Option<Arc<Shares>>,
     pub(super) access: Access,
+    pub(super) own_id: OwnId,
 }
 
 impl Listener {
@@ -27,12 +29,18 @@ impl Listener {
             http1: false,
             shares: None,
             access: Access::default(),
+            own_id: OwnId::default(),
         }
     }
 
     /// Who calls may do what these tell.
     pub fn guarded(self, access: Access) -> Listener {
         Listener { access, ..self }
+    }
+
+    /// Requests for another cluster or member are refused.
+    pub fn identified(self, own_id: OwnId) -> Listener {
+        Listener { own_id, ..self }
     }
 
     pub fn access(&self) -> &Access {
@@ -71,6 +79,7 @@ impl Listener {
             http1: self.http1,
             shares: self.shares.clone(),
             access: self.access.clone(),
+            own_id: self.own_id.clone(),
         })
     }
 }

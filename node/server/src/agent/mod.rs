@@ -40,6 +40,7 @@ use understudy_ports::channels::Channels;
 use understudy_ports::config::AgentConfig;
 use understudy_ports::connector::Connector;
 use understudy_ports::data_folder::{DataFolder, Role};
+use understudy_ports::identity::{MemberId, OwnId, ServerId};
 use understudy_ports::known_managers::KnownManagers;
 use understudy_ports::listening::{self, ConnectionLimits, Listener};
 use understudy_ports::ports::telling;
@@ -239,6 +240,7 @@ async fn serve(
             .max_decoding_message_size(PUBLIC_MESSAGE_BYTES_MAX),
     );
     let routes = telling(routes.routes(), here);
+    let listener = listener.identified(OwnId::new(|| ServerId::new(None, MemberId::Agent)));
     let served = listening::serve(listening::server(), routes, listener, connections_max, stop);
     served.await.map_err(|error| error.to_string())
 }

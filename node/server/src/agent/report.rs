@@ -6,6 +6,7 @@
 //! when none takes a report, the nodes that they told of are asked for others at once.
 
 use super::launch::Launch;
+use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
@@ -14,17 +15,17 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::transport::Channel;
 use tonic::{Code, Status};
 use understudy_ports::access::Access;
 use understudy_ports::channels::Channels;
+use understudy_ports::identity::{Channel, ServerId};
 use understudy_ports::known_managers::KnownManagers;
 use understudy_ports::wire::manager_calls::{ExitReportState, NodeRequest, NodeResponse};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX;
 use understudy_proto::no_answer::{NoAnswer, why_no_answer};
 use understudy_proto::v1::heartbeat_client::HeartbeatClient;
-use understudy_proto::v1::{ControlRequest, ManagersVersion};
+use understudy_proto::v1::{ControlRequest, ManagerList, ManagersVersion};
 use understudy_protocol::control::message::{self, ExitReport};
 use understudy_protocol::tables::LaunchId;
 
@@ -108,6 +109,7 @@ impl Reporter {
         let mut client = self.client(manager).ok()?;
         // Without a version: nodes come and go without a new one.
         let request = ControlRequest {
+            cluster_id: self.required_cluster(manager),
             managers: Some(ManagersVersion::default()),
             ..ControlRequest::default()
         };
@@ -115,6 +117,9 @@ impl Reporter {
             Ok(Ok(response)) => {
                 let response = response.into_inner();
                 if let Some(list) = response.managers {
+                    if self.is_misdirected(manager, &list) {
+                        return None;
+                    }
                     self.managers.update(list, None);
                 }
                 Some(response.asks_for_roles)
@@ -128,6 +133,21 @@ impl Reporter {
             }
             Err(_) => None,
         }
+    }
+
+    /// The cluster id with which a manager of another cluster refuses the request. Empty for a configured address: an agent belongs to its
+    /// machine, and outlives a cluster that the operator creates again at the same addresses.
+    fn required_cluster(&self, manager: &str) -> Bytes {
+        let cluster = self.managers.cluster_at(manager);
+        let cluster = cluster.filter(|_| !self.managers.is_configured(manager));
+        cluster.map_or_else(Bytes::new, |id| Bytes::copy_from_slice(&id.to_bytes()))
+    }
+
+    /// Whether the list comes from another cluster than expected, which does not even have a manager at this address.
+    fn is_misdirected(&self, manager: &str, list: &ManagerList) -> bool {
+        let expected = self.managers.cluster_at(manager);
+        expected.is_some_and(|cluster| list.cluster_id[..] != cluster.to_bytes())
+            && !list.managers.iter().any(|known| known.address == manager)
     }
 
     /// Once: something else answers where a manager was to be.
@@ -144,7 +164,8 @@ impl Reporter {
     }
 
     fn client(&self, manager: &str) -> Result<HeartbeatClient<Channel>, String> {
-        let channel = self.channels.get(manager)?;
+        let expected = ServerId::any_member(self.managers.cluster_at(manager));
+        let channel = self.channels.get(manager, expected)?;
         Ok(HeartbeatClient::new(channel).max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX))
     }
 
@@ -250,8 +271,7 @@ impl Reporter {
             process: None,
         };
         let request = ControlRequest {
-            // An agent belongs to a machine and to no cluster; the launch is drawn and unique.
-            cluster_id: Default::default(),
+            cluster_id: self.required_cluster(manager),
             payload: message::encode(&NodeRequest::Exit(report)).into(),
             managers: None,
             ..ControlRequest::default()

@@ -13,6 +13,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 use understudy_ports::channels::Channels;
+use understudy_ports::identity::{Channel, MemberId, ServerId};
 use understudy_ports::known_managers::KnownManagers;
 use understudy_ports::progress::Progress;
 use understudy_ports::wire::manager_calls::{
@@ -34,7 +35,7 @@ use understudy_protocol::tables::{TableChange, Tables};
 /// So long a manager may say nothing before the next one is asked too.
 const SILENT: Duration = Duration::from_millis(200);
 
-type Client = HeartbeatClient<tonic::transport::Channel>;
+type Client = HeartbeatClient<Channel>;
 
 /// The managers that the node knows.
 pub struct ManagerClient {
@@ -117,13 +118,16 @@ impl ManagerClient {
         }
     }
 
-    fn channel(&self, address: &str) -> Result<tonic::transport::Channel, Failure> {
-        let channel = self.channels.get(address);
+    /// Only heartbeats name a `member`. Any manager of the cluster may serve the other requests, whose responses correct an outdated list of
+    /// the managers.
+    fn channel(&self, address: &str, member: Option<MemberId>) -> Result<Channel, Failure> {
+        let cluster = *self.cluster.read();
+        let channel = self.channels.get(address, ServerId { cluster, member });
         channel.map_err(|why| Failure::field("managers", why))
     }
 
-    fn client(&self, address: &str) -> Result<Client, Failure> {
-        Ok(HeartbeatClient::new(self.channel(address)?)
+    fn client(&self, address: &str, member: Option<MemberId>) -> Result<Client, Failure> {
+        Ok(HeartbeatClient::new(self.channel(address, member)?)
             .max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX))
     }
@@ -164,7 +168,7 @@ impl ManagerClient {
             {
                 return Err(foreign);
             }
-            let mut client = self.client(&address)?;
+            let mut client = self.client(&address, None)?;
             let was = cluster.and_then(|cluster| self.known.manager_at(cluster, &address));
             let call = client.register(ControlRequest {
                 manager: was.unwrap_or_default(),
@@ -221,7 +225,7 @@ impl ManagerClient {
         let address = cluster.and_then(|cluster| self.known.address(cluster, to.0));
         let address =
             address.ok_or_else(|| Failure::no(Reason::NoManager, "that manager is not known"))?;
-        let mut client = self.client(&address)?;
+        let mut client = self.client(&address, Some(MemberId::Manager(to.0)))?;
         let was = cluster.and_then(|cluster| self.known.manager_at(cluster, &address));
         let request = ControlRequest {
             manager: was.unwrap_or_default(),
@@ -277,7 +281,7 @@ impl ManagerClient {
         request: &NodeRequest,
         limit: Duration,
     ) -> Result<NodeResponse, Failure> {
-        let mut client = self.client(&address)?;
+        let mut client = self.client(&address, None)?;
         let call = client.request(self.request(message::encode(request)));
         let mut response = timed(&address, limit, call).await?.into_inner();
         self.take_managers(&mut response);
@@ -301,7 +305,7 @@ impl ManagerClient {
         limit: Duration,
     ) -> Result<TableStream, Failure> {
         let progress = Progress::default();
-        let mut client = HeartbeatClient::new(progress.watch(self.channel(address)?))
+        let mut client = HeartbeatClient::new(progress.watch(self.channel(address, None)?))
             .max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX);
         let request = self.request(message::encode(&FollowRequest { after }));
         let stream = timed(address, limit, client.follow(request))

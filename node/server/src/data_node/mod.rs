@@ -67,6 +67,7 @@ use understudy_ports::channels::Channels;
 use understudy_ports::clock;
 use understudy_ports::config::NodeConfig;
 use understudy_ports::data_folder::{DataFolder, Role};
+use understudy_ports::identity::{OwnId, ServerId};
 use understudy_ports::known_managers::KnownManagers;
 use understudy_ports::listening;
 use understudy_ports::machine::Machine;
@@ -389,6 +390,8 @@ async fn serve(config: NodeConfig, process: Process, node: Arc<Node>) -> Result<
         &config.advertise.inside,
         &config.advertise.internal,
     );
+    let own = ServerId::node(node.cluster, node.me.node);
+    let [public, internal] = [public, internal].map(|it| it.identified(OwnId::new(move || own)));
     status::register(&admin, &node);
     // The servers go on until it may end.
     let (servers, ended) = stopper();

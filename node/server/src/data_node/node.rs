@@ -24,12 +24,12 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout};
-use tonic::transport::Channel;
 use tonic::{Response, Status};
 use understudy_ports::access::Access;
 use understudy_ports::channels::{Apart, Channels};
 use understudy_ports::clock;
 use understudy_ports::connector::LARGE_REQUEST_BYTES;
+use understudy_ports::identity::{Channel, ServerId};
 use understudy_ports::stop::Stop;
 use understudy_ports::traces::Tracer;
 use understudy_proto::failure::{Advice, Applied, Failure, Reason};
@@ -243,13 +243,14 @@ impl Node {
     }
 
     pub(super) fn channel_to(&self, to: NodeId) -> Result<Channel, Failure> {
-        let channel = self.channels.get(&self.address_of(to)?);
+        let expected = ServerId::node(self.cluster, to);
+        let channel = self.channels.get(&self.address_of(to)?, expected);
         channel.map_err(|why| Failure::no(Reason::PeerUnreachable, why))
     }
 
     /// For what a reader is given for as long as he likes.
     pub(super) fn channel_apart(&self, apart: &Apart, to: NodeId) -> Result<Channel, Failure> {
-        let channel = apart.get(&self.address_of(to)?);
+        let channel = apart.get(&self.address_of(to)?, ServerId::node(self.cluster, to));
         channel.map_err(|why| Failure::no(Reason::PeerUnreachable, why))
     }
 
@@ -279,7 +280,11 @@ impl Node {
         if request_bytes < LARGE_REQUEST_BYTES {
             return self.objects_client(to);
         }
-        let channel = self.channels.for_transfers().get(&self.address_of(to)?);
+        let expected = ServerId::node(self.cluster, to);
+        let channel = self
+            .channels
+            .for_transfers()
+            .get(&self.address_of(to)?, expected);
         let channel = channel.map_err(|why| Failure::no(Reason::PeerUnreachable, why))?;
         Ok(ObjectsClient::new(channel)
             .max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX)

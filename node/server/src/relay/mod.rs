@@ -19,10 +19,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::service::{Routes, RoutesBuilder};
-use understudy_client::{Client, Error, Settings, Subscription};
+use understudy_client::{Client, ClusterId, Error, Settings, Subscription};
 use understudy_ports::admin::{Admin, Readiness};
 use understudy_ports::config::RelayConfig;
 use understudy_ports::data_folder::{DataFolder, Role};
+use understudy_ports::identity::{MemberId, OwnId, ServerId};
 use understudy_ports::listening::{self, Listener};
 use understudy_ports::ports::{advertised, telling};
 use understudy_ports::process::{RoleError, Stop, stopper};
@@ -71,6 +72,7 @@ async fn live(config: RelayConfig, started: Started) -> Result<(), RoleError> {
     let settings = Settings {
         tls: tls.clone(),
         site: config.site.clone(),
+        cluster_id: config.cluster_id.parse().ok(),
         ..Settings::default()
     };
     let hub = Arc::new(Hub::default());
@@ -82,7 +84,7 @@ async fn live(config: RelayConfig, started: Started) -> Result<(), RoleError> {
     let mut serving = tokio::spawn(listening::serve(
         listening::server(),
         routes(&config, &hub, scope.clone(), bound, &admin).await?,
-        public,
+        public.identified(own_id(hub.clone())),
         connections_max,
         ended,
     ));
@@ -113,6 +115,14 @@ async fn live(config: RelayConfig, started: Started) -> Result<(), RoleError> {
         grants.abort();
     }
     ended
+}
+
+/// A relay belongs to the cluster whose data it has.
+fn own_id(hub: Arc<Hub>) -> OwnId {
+    OwnId::new(move || {
+        let cluster = hub.of().and_then(|(id, _)| ClusterId::from_slice(&id));
+        ServerId::new(cluster, MemberId::Relay)
+    })
 }
 
 /// A bug: whoever started the relay starts it again.

@@ -6,10 +6,11 @@ use tonic::codegen::http::{Request, Response};
 use tonic::codegen::{BoxFuture, Service};
 use tonic::transport;
 use understudy_client::progress::Monitor;
+use understudy_ports::identity;
 
 #[derive(Clone)]
 pub struct Channel {
-    pub inner: transport::Channel,
+    pub inner: identity::Channel,
     pub monitor: Monitor,
 }
 

@@ -31,6 +31,7 @@ use std::time::Duration;
 use target::Target;
 use tokio::time::sleep;
 use understudy_client::progress::{Congestion, Connector};
+use understudy_ports::identity::{self, ServerId};
 use understudy_proto::address::Endpoint;
 
 /// The key that marks a copy ends in its prefix, and has to fit.
@@ -108,6 +109,7 @@ async fn nodes(flags: &ClientFlags, context: &Context) -> Result<Servers, Comman
     let there = nodes.nodes.iter().filter(|node| node.state != "removed");
     let there = there.map(|node| public_address(node, &config.site));
     let (timeouts, congestion) = (Timeouts::of(&settings), Congestion::default());
+    let expected = ServerId::any_member(context.client.cluster_id());
     let mut channels = Vec::new();
     for address in there.chain(config.endpoints.iter().map(String::as_str)) {
         let address = Endpoint::parse(address).map_or("", |endpoint| endpoint.address);
@@ -116,9 +118,11 @@ async fn nodes(flags: &ClientFlags, context: &Context) -> Result<Servers, Comman
         };
         let (tls, keep_alive) = (settings.tls.clone(), Some(timeouts.keep_alive));
         let connector = Connector::new(tls, timeouts.connect, keep_alive, congestion.clone());
+        let monitor = connector.monitor();
+        let inner = identity::Channel::new(address, move || connector.channel(&endpoint));
         let channel = Channel {
-            inner: connector.channel(&endpoint),
-            monitor: connector.monitor(),
+            inner: inner.expecting(expected),
+            monitor,
         };
         channels.push((address.to_string(), channel));
     }

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tonic::transport::Endpoint;
 use understudy_client::progress::Monitor;
+use understudy_ports::identity;
 use understudy_proto::address;
 
 /// Of a file with a password, a key or certificates.
@@ -55,10 +56,11 @@ impl SourceFlags {
                 .connect_timeout(timeouts.connect)
                 .http2_keep_alive_interval(timeouts.keep_alive.interval)
                 .keep_alive_timeout(timeouts.keep_alive.timeout);
-            let inner = match &tls {
+            let tls = tls.clone();
+            let inner = identity::Channel::new(&address, move || match &tls {
                 Some(tls) => endpoint.connect_with_connector_lazy(tls.clone()),
                 None => endpoint.connect_lazy(),
-            };
+            });
             // etcd closes a connection that pings often, and nothing large is uploaded to it.
             let monitor = Monitor::default();
             (address, Channel { inner, monitor })

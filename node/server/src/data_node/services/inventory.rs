@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 use tonic::service::Routes;
-use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
+use understudy_ports::identity::{Channel, MemberId, OwnId, ServerId};
 use understudy_ports::listening::{self, Listener};
 use understudy_ports::stop::{Stop, Stopper, stopper};
 use understudy_proto::ClusterId;
@@ -120,6 +120,11 @@ async fn serve(port: Listener, connections_max: usize, holder: Holder, stop: Sto
         () = tokio::time::sleep(PATIENCE) => {}
         () = stop.wait() => return,
     }
+    let own = ServerId {
+        cluster: holder.cluster,
+        member: holder.node.map(MemberId::Node),
+    };
+    let port = port.identified(OwnId::new(move || own));
     let routes = Routes::new(Served::new(InventoryServer { holder, node: None }));
     let served = listening::serve(listening::server(), routes, port, connections_max, stop);
     if let Err(error) = served.await {

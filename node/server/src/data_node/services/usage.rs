@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 use understudy_ports::clock;
+use understudy_ports::identity::ServerId;
 use understudy_ports::machine::Machine;
 use understudy_proto::limits::ROUND_TRIP_NODES_MAX;
 use understudy_proto::v1::replica_client::ReplicaClient;
@@ -104,7 +105,8 @@ async fn round_trips(node: &Node) -> Vec<RoundTrip> {
 /// Of some calls that do next to nothing there. Nodes of the first release know them too.
 async fn shortest(node: &Node, other: NodeId) -> Option<Duration> {
     let address = node.directory.read().internal_address(other)?;
-    let mut stub = ReplicaClient::new(node.channels.get(&address).ok()?);
+    let expected = ServerId::node(node.cluster, other);
+    let mut stub = ReplicaClient::new(node.channels.get(&address, expected).ok()?);
     let question = ControlRequest {
         cluster_id: Bytes::copy_from_slice(&node.cluster.to_bytes()),
         ..ControlRequest::default()

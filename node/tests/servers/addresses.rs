@@ -1,0 +1,365 @@
+//! Addresses that lead to another cluster or another member for a while, as when pods restart and their DNS names follow late.
+
+use crate::nodes::process;
+use futures::future::{LocalBoxFuture, join_all};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use understudy_client::v1::NamespacePolicy;
+use understudy_client::{
+    Class, Client, ClusterId, Error, Namespace, ReadLevel, Settings, Subscription, Transport, v1,
+};
+use understudy_managers::manager;
+use understudy_ports::config::{ManagerConfig, NodeConfig};
+use understudy_ports::process::{Bound, RoleError, Stopper};
+use understudy_server::data_node;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The deadline of calls that cannot succeed.
+const SHORT: Duration = Duration::from_millis(300);
+const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
+
+/// Behaves like a DNS name: a new connection goes to the current target, and an open connection stays where it is.
+struct Name {
+    address: String,
+    state: Arc<Mutex<(SocketAddr, JoinSet<()>)>>,
+}
+
+impl Name {
+    async fn of(target: SocketAddr) -> Name {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let state = Arc::new(Mutex::new((target, JoinSet::new())));
+        let shared = state.clone();
+        tokio::spawn(async move {
+            while let Ok((mut near, _)) = listener.accept().await {
+                let (target, connections) = &mut *shared.lock().unwrap();
+                let target = *target;
+                connections.spawn(async move {
+                    if let Ok(mut far) = TcpStream::connect(target).await {
+                        let _ = (near.set_nodelay(true), far.set_nodelay(true));
+                        let _ = copy_bidirectional(&mut near, &mut far).await;
+                    }
+                });
+            }
+        });
+        Name { address, state }
+    }
+
+    /// Another process has taken over the IP address, so the open connections break.
+    fn take_over(&self, target: SocketAddr) {
+        *self.state.lock().unwrap() = (target, JoinSet::new());
+    }
+
+    /// The name is updated. Open connections do not notice that.
+    fn update(&self, target: SocketAddr) {
+        self.state.lock().unwrap().0 = target;
+    }
+
+    async fn wait_for_connection(&self) {
+        while self.state.lock().unwrap().1.is_empty() {
+            sleep(Duration::from_millis(10)).await;
+        }
+    }
+}
+
+/// The servers of a test, which run while [`Servers::during`] does.
+#[derive(Default)]
+struct Servers {
+    running: Vec<LocalBoxFuture<'static, Result<(), RoleError>>>,
+    stoppers: Vec<Stopper>,
+}
+
+/// A manager, and two nodes that advertise names for their public ports.
+struct Cluster {
+    manager: String,
+    nodes: Vec<(Name, SocketAddr)>,
+}
+
+impl Servers {
+    async fn add_cluster(&mut self, directory: &Path) -> Cluster {
+        let (managing, stopper) = process().await;
+        let Bound {
+            public, internal, ..
+        } = managing.bound;
+        let config = ManagerConfig {
+            id: 1,
+            data_dir: directory.join("manager"),
+            initial_managers: vec![format!("1@{internal}/{public}")],
+            ..ManagerConfig::default()
+        };
+        self.running.push(manager::run(config, managing));
+        self.stoppers.push(stopper);
+        let mut nodes = Vec::new();
+        for node in ["n1", "n2"] {
+            let (process, stopper) = process().await;
+            let name = Name::of(process.bound.public).await;
+            let mut config = NodeConfig {
+                name: node.to_string(),
+                data_dir: directory.join(node),
+                managers: vec![internal.to_string()],
+                ..NodeConfig::default()
+            };
+            config.advertise.inside.clone_from(&name.address);
+            nodes.push((name, process.bound.public));
+            self.running.push(data_node::run(config, process));
+            self.stoppers.push(stopper);
+        }
+        let manager = public.to_string();
+        Cluster { manager, nodes }
+    }
+
+    async fn during(self, test: impl Future<Output = ()>) {
+        let tested = async {
+            let finished = timeout(2 * TIMEOUT, Box::pin(test)).await;
+            finished.expect("the test finishes");
+            self.stoppers.iter().rev().for_each(Stopper::stop);
+        };
+        let (results, ()) = tokio::join!(join_all(self.running), tested);
+        assert!(results.iter().all(Result::is_ok), "{results:?}");
+    }
+}
+
+impl Cluster {
+    /// Creates the namespace `shop`, with a single copy of each shard and shards on both nodes.
+    async fn shop(&self) -> (Client, Namespace) {
+        let client = connect(&[&self.manager], settings()).await;
+        let is_up = |node: &&v1::NodeInfo| node.state == "up";
+        while (client.cluster().nodes().await.unwrap().nodes.iter())
+            .filter(is_up)
+            .count()
+            < 2
+        {
+            sleep(Duration::from_millis(20)).await;
+        }
+        let policy = NamespacePolicy {
+            shards: 4,
+            copies: 1,
+            ..NamespacePolicy::default()
+        };
+        let cluster = client.cluster();
+        let created = cluster.create_namespace("shop", policy, false).await;
+        created.unwrap();
+        let shop = client.namespace("shop");
+        for key in KEYS {
+            shop.put(key, self.manager.clone()).await.unwrap();
+        }
+        (client, shop)
+    }
+
+    async fn assert_unchanged(&self, shop: &Namespace) {
+        for key in KEYS {
+            let object = shop.get(key).await.unwrap().unwrap();
+            assert_eq!(object.value().unwrap(), &self.manager, "{key}");
+        }
+    }
+}
+
+fn settings() -> Settings {
+    Settings {
+        deadline: TIMEOUT,
+        ..Settings::default()
+    }
+}
+
+async fn connect(endpoints: &[&String], settings: Settings) -> Client {
+    Client::connect_with(endpoints, settings).await.unwrap()
+}
+
+/// Repeats a call that must fail until its error has this text. On a busy machine the call may time out before any server responds.
+async fn failure_with<T>(text: &str, call: impl AsyncFn() -> Result<T, Error>) -> Error {
+    loop {
+        let error = call().await.err().expect("the call fails");
+        if error.to_string().contains(text) {
+            return error;
+        }
+    }
+}
+
+/// Returns the whole response to a PUT with these extra header lines.
+async fn http_put(node: SocketAddr, key: &str, headers: &str) -> String {
+    let body = r#"{"value": "over HTTP"}"#;
+    let request = format!(
+        "PUT /v1/shop/objects/{key}?deadline_ms=300 HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
+         Content-Type: application/json\r\nContent-Length: {}\r\n{headers}\r\n{body}",
+        body.len()
+    );
+    let mut stream = TcpStream::connect(node).await.unwrap();
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut response = Vec::new();
+    // A server that does not read the body may reset the connection after its response.
+    let _ = stream.read_to_end(&mut response).await;
+    String::from_utf8(response).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_never_run_at_another_cluster_or_node_that_has_taken_over_an_address() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut servers = Servers::default();
+    let ours = servers.add_cluster(&directory.path().join("ours")).await;
+    let theirs = servers.add_cluster(&directory.path().join("theirs")).await;
+    let test = async {
+        let ((client, shop), (_, their_shop)) = tokio::join!(ours.shop(), theirs.shop());
+        let unary = Settings {
+            transport: Transport::Unary,
+            ..settings()
+        };
+        let unary = connect(&[&ours.manager], unary).await.namespace("shop");
+        let (first, second) = (ours.nodes[0].1, ours.nodes[1].1);
+        for (targets, mismatch) in [
+            (
+                [theirs.nodes[0].1, theirs.nodes[1].1],
+                "cluster id mismatch",
+            ),
+            ([second, first], "member id mismatch"),
+        ] {
+            for ((name, _), target) in ours.nodes.iter().zip(targets) {
+                name.take_over(target);
+            }
+            for shop in [&shop, &unary] {
+                let get = async || shop.get("a").level(ReadLevel::Any).deadline(SHORT).await;
+                failure_with(mismatch, get).await;
+                let put = async || shop.put("a", "misdirected").deadline(SHORT).await;
+                failure_with(mismatch, put).await;
+            }
+            // Each node forwards the keys of the other one.
+            let forwarded = KEYS.map(|key| http_put(first, key, ""));
+            let responses = join_all(forwarded).await;
+            let is_refused = |response: &String| !response.starts_with("HTTP/1.1 200");
+            assert!(responses.iter().any(is_refused), "{responses:?}");
+            theirs.assert_unchanged(&their_shop).await;
+
+            // Nothing breaks the connections to the wrong servers: the callers have to close them.
+            for (name, own) in &ours.nodes {
+                name.update(*own);
+            }
+            for key in KEYS {
+                shop.put(key, "again").await.unwrap();
+                unary.put(key, "again").await.unwrap();
+                while is_refused(&http_put(first, key, "").await) {}
+            }
+        }
+        let status = client.cluster().status().await.unwrap();
+        let id = ClusterId::from_slice(&status.cluster_id).unwrap();
+        assert_eq!(client.cluster_id(), Some(id));
+
+        a_pinned_id_selects_the_cluster(id, &ours, &theirs).await;
+        a_header_pins_the_cluster_over_http(id, first, theirs.nodes[0].1).await;
+        a_subscriber_follows_only_the_cluster_of_its_cache(&client, &ours, &theirs).await;
+        theirs.assert_unchanged(&their_shop).await;
+    };
+    servers.during(test).await;
+}
+
+async fn a_pinned_id_selects_the_cluster(id: ClusterId, ours: &Cluster, theirs: &Cluster) {
+    let pinned = |deadline| Settings {
+        cluster_id: Some(id),
+        deadline,
+        ..settings()
+    };
+    let client = connect(&[&theirs.manager, &ours.manager], pinned(TIMEOUT)).await;
+    client.namespace("shop").put("a", "pinned").await.unwrap();
+
+    let dead = "127.0.0.1:1".to_string();
+    let client = connect(&[&theirs.manager, &dead], pinned(SHORT)).await;
+    let put = async || client.namespace("shop").put("a", "pinned").await;
+    let error = failure_with("cluster id mismatch", put).await;
+    assert_eq!(error.class(), Class::Unavailable);
+    assert!(error.to_string().contains(&id.to_string()), "{error}");
+    failure_with("cluster id mismatch", async || {
+        client.cluster().nodes().await
+    })
+    .await;
+}
+
+async fn a_header_pins_the_cluster_over_http(id: ClusterId, ours: SocketAddr, theirs: SocketAddr) {
+    let header = format!("understudy-cluster-id: {id}\r\n");
+    let mut response = String::new();
+    while !response.starts_with("HTTP/1.1 200") {
+        response = http_put(ours, "a", &header).await;
+        assert!(response.contains(&header), "{response}");
+    }
+    let response = http_put(theirs, "a", &header).await;
+    assert!(response.starts_with("HTTP/1.1 421"), "{response}");
+    assert!(response.contains(r#""applied":"no""#), "{response}");
+    let response = http_put(theirs, "a", "understudy-cluster-id: production\r\n").await;
+    assert!(response.starts_with("HTTP/1.1 400"), "{response}");
+}
+
+async fn a_subscriber_follows_only_the_cluster_of_its_cache(
+    client: &Client,
+    ours: &Cluster,
+    theirs: &Cluster,
+) {
+    let policy = NamespacePolicy {
+        shards: 1,
+        copies: 2,
+        mode: v1::namespace_policy::Mode::InSync.into(),
+        ..NamespacePolicy::default()
+    };
+    let cluster = client.cluster();
+    let created = cluster.create_namespace("config", policy, false).await;
+    created.unwrap();
+    client.namespace("config").put("k", "v").await.unwrap();
+    let cache = tempfile::tempdir().unwrap();
+    let start = |endpoints: &[&String]| {
+        let subscription = Subscription::to("config", endpoints).cache(cache.path());
+        subscription.settings(settings()).fresh().start()
+    };
+    start(&[&ours.manager]).await.unwrap().leave().await;
+    let subscriber = start(&[&theirs.manager, &ours.manager]).await.unwrap();
+    assert_eq!(subscriber.get("k").unwrap().unwrap(), "v");
+    subscriber.leave().await;
+    let error = start(&[&theirs.manager]).await.unwrap_err();
+    assert_eq!(error.class(), Class::Refused, "{error}");
+    assert!(error.to_string().contains("cache"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn managers_that_had_each_others_addresses_elect_a_leader_once_the_names_are_right() {
+    let directory = tempfile::tempdir().unwrap();
+    let (mut processes, mut names, mut initial_managers) = (Vec::new(), Vec::new(), Vec::new());
+    for id in 1..=3 {
+        let (process, stopper) = process().await;
+        let name = Name::of(process.bound.internal).await;
+        initial_managers.push(format!("{id}@{}/{}", name.address, process.bound.public));
+        names.push((name, process.bound));
+        processes.push((id, process, stopper));
+    }
+    let mut servers = Servers::default();
+    for ((id, process, stopper), (name, _)) in processes.into_iter().zip(&names) {
+        let mut config = ManagerConfig {
+            id,
+            data_dir: directory.path().join(id.to_string()),
+            initial_managers: initial_managers.clone(),
+            ..ManagerConfig::default()
+        };
+        config.advertise.internal.clone_from(&name.address);
+        servers.running.push(manager::run(config, process));
+        servers.stoppers.push(stopper);
+    }
+    let test = async {
+        let client = connect(&[&names[0].1.public.to_string()], settings()).await;
+        // First before the cluster is founded, then while it runs.
+        for namespace in ["first", "second"] {
+            for (at, (name, _)) in names.iter().enumerate() {
+                name.take_over(names[(at + 1) % 3].1.internal);
+            }
+            for (name, _) in &names {
+                name.wait_for_connection().await;
+            }
+            for (name, own) in &names {
+                name.update(own.internal);
+            }
+            let (cluster, policy) = (client.cluster(), NamespacePolicy::default());
+            let created = cluster.create_namespace(namespace, policy, false).await;
+            created.unwrap();
+        }
+    };
+    servers.during(test).await;
+}
