@@ -19,8 +19,6 @@ async fn count(shop: &Namespace) -> Result<Written, Error> {
     loop {
         let add = shop.add("visits", "total", 1).request_id(id);
         match add.await {
-            // A refusal, such as a missing grant. Retrying cannot help, even if an earlier attempt may have run.
-            Err(error) if error.failure().is_some_and(|it| it.ends_retries()) => return Err(error),
             // It may have run: the same id gets its one outcome.
             Err(error @ Error::OutcomeUnknown { .. }) => eprintln!("asking again: {error}"),
             // It did not run, and may be sent again.

@@ -143,6 +143,12 @@ pub enum Error {
         request_id: Option<RequestId>,
         failure: Failure,
     },
+    /// This call was refused, but an earlier call under the same request id may have run. Retry only after fixing the cause.
+    #[error("refused, but an earlier attempt may have run (request id {request_id}): {failure}")]
+    RefusedAfterUnknown {
+        request_id: RequestId,
+        failure: Failure,
+    },
 }
 
 impl Error {
@@ -155,7 +161,9 @@ impl Error {
             Error::Compacted(_) => Class::Compacted,
             Error::Unavailable(_) => Class::Unavailable,
             Error::Storage(_) => Class::Storage,
-            Error::OutcomeUnknown { .. } | Error::Expired { .. } => Class::Unknown,
+            Error::OutcomeUnknown { .. }
+            | Error::Expired { .. }
+            | Error::RefusedAfterUnknown { .. } => Class::Unknown,
         }
     }
 
@@ -173,6 +181,7 @@ impl Error {
             Error::OutcomeUnknown { request_id, .. } | Error::Expired { request_id, .. } => {
                 *request_id
             }
+            Error::RefusedAfterUnknown { request_id, .. } => Some(*request_id),
             _ => None,
         }
     }
@@ -186,15 +195,38 @@ impl Error {
             | Error::Forked(failure)
             | Error::Compacted(failure)
             | Error::Storage(failure)
-            | Error::Expired { failure, .. } => Some(failure),
+            | Error::Expired { failure, .. }
+            | Error::RefusedAfterUnknown { failure, .. } => Some(failure),
             Error::Unavailable(last) | Error::OutcomeUnknown { last, .. } => last.failure(),
+        }
+    }
+
+    /// The error of a call under an id that an earlier call may have run. A refusal does not become `OutcomeUnknown`, because callers
+    /// retry that error in a loop, which the refusal would never end.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn after_earlier_call(self, request_id: RequestId) -> Error {
+        let is_refusal = !matches!(
+            self.class(),
+            Class::Unknown | Class::Unavailable | Class::Storage
+        );
+        match self.after_possible_run(Some(request_id)) {
+            Error::OutcomeUnknown {
+                last: AttemptError::Failure(failure),
+                ..
+            } if is_refusal => Error::RefusedAfterUnknown {
+                request_id,
+                failure,
+            },
+            error => error,
         }
     }
 
     /// The error of a request of which an earlier attempt may have run. It stays certain only if it holds for every attempt.
     pub(crate) fn after_possible_run(self, request_id: Option<RequestId>) -> Error {
         let last = match self {
-            Error::OutcomeUnknown { .. } | Error::Expired { .. } => return self,
+            Error::OutcomeUnknown { .. }
+            | Error::Expired { .. }
+            | Error::RefusedAfterUnknown { .. } => return self,
             Error::Invalid(ref failure) if failure.covers_all_attempts() => return self,
             Error::Refused(failure) if failure.reason == Reason::ClientIdRefused => {
                 return match request_id.is_some_and(|id| was_never_valid(id, &failure)) {
@@ -250,5 +282,31 @@ fn under(request_id: &Option<RequestId>) -> String {
     match request_id {
         Some(id) => format!(" (request id {id})"),
         None => String::new(),
+    }
+}
+
+#[cfg(all(test, feature = "grpc"))]
+mod tests {
+    use super::*;
+    use understudy_proto::{ClientId, Sequence};
+
+    #[test]
+    fn a_refusal_after_an_unknown_outcome_ends_a_retry_loop_without_claiming_that_nothing_ran() {
+        let id = RequestId {
+            client: ClientId::from_slice(&[7; 16]).unwrap(),
+            sequence: Sequence(1),
+        };
+        let after = |reason| Error::certain(Failure::no(reason, "x")).after_earlier_call(id);
+        let denied = after(Reason::PermissionDenied);
+        assert!(matches!(denied, Error::RefusedAfterUnknown { .. }));
+        assert_eq!(
+            (denied.applied(), denied.request_id()),
+            (Applied::Unknown, Some(id))
+        );
+        assert!(matches!(
+            after(Reason::StorageFull),
+            Error::OutcomeUnknown { .. }
+        ));
+        assert!(matches!(after(Reason::CrossShard), Error::Invalid(_)));
     }
 }

@@ -1,14 +1,10 @@
 //! Decides a conflict of any size.
 //!
-//! A decision is one atomic request whenever that is possible. Its record holds the conflict, a condition for each object, and the old
-//! and new values, which together can exceed the limits. Then the decision is split:
+//! The operations of a decision and the removal of the conflict are always one record. Otherwise a failover could keep one part and cut
+//! off the other, and a part that is applied again later could overwrite the result of another decision.
 //!
-//! 1. Ordinary requests write the objects whose operations give the same result when they run twice. Each request tests that its
-//!    objects are as they were shown.
-//! 2. The last request removes the conflict. It also writes the remaining objects, which get additions or appends.
-//!
-//! So the conflict stays until every operation has run, and no write vanishes if the decision is interrupted. Deciding again is safe,
-//! because additions and appends run only together with the removal of the conflict.
+//! The record also holds a condition for each object of the conflict. If these do not fit, a second request tests only the objects that
+//! it writes. A decision that writes nothing then always fits, so every conflict can be removed.
 
 use super::conflicts::Conflict;
 use super::write::Write;
@@ -17,13 +13,9 @@ use crate::error::Error;
 use crate::namespace::Namespace;
 use crate::object::{FailedOp, Outcome, Written};
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use understudy_proto::failure::Reason;
-use understudy_proto::v1::op::Kind;
-use understudy_proto::{LogPosition, RequestId, v1};
-
-/// Objects of one request of a split decision. Their sizes are unknown, and the primary reads them all before it can refuse them.
-const OBJECTS_PER_STEP: usize = 100;
+use understudy_proto::{RequestId, v1};
 
 /// The decision of a conflict.
 #[derive(Debug)]
@@ -33,21 +25,10 @@ pub struct Decision<'a> {
     conflict: &'a Conflict,
     ops: Vec<v1::Op>,
     conditions: Vec<v1::Precondition>,
-    /// False: the caller's operations run together or not at all.
-    may_split_ops: bool,
     copies: u32,
     request_id: Option<RequestId>,
     traceparent: Option<String>,
-    is_split: bool,
-    written_ahead: usize,
-}
-
-/// The operations on one object, and the last writer that the object was shown with.
-struct ObjectOps {
-    key: Bytes,
-    ops: Vec<v1::Op>,
-    /// `None`: the object was not shown. `Some(None)`: it was absent.
-    shown: Option<Option<LogPosition>>,
+    used_second_request: bool,
 }
 
 impl Namespace {
@@ -58,10 +39,7 @@ impl Namespace {
 
     /// Runs the operations that were cut off, and removes the conflict. `None`: there is [nothing to take](Conflict::cut_off_ops).
     pub fn take<'a>(&self, conflict: &'a Conflict) -> Option<Decision<'a>> {
-        Some(Decision {
-            may_split_ops: true,
-            ..self.overrule(conflict, conflict.cut_off_ops()?, Vec::new())
-        })
+        Some(self.overrule(conflict, conflict.cut_off_ops()?, Vec::new()))
     }
 
     /// Runs other operations instead, all or none, and removes the conflict.
@@ -76,12 +54,10 @@ impl Namespace {
             conflict,
             ops,
             conditions,
-            may_split_ops: false,
             copies: 0,
             request_id: None,
             traceparent: None,
-            is_split: false,
-            written_ahead: 0,
+            used_second_request: false,
         }
     }
 }
@@ -93,7 +69,7 @@ impl Decision<'_> {
         self
     }
 
-    /// As [`Write::request_id`], for the attempt to decide with one request. The requests of a split decision get ids of the session.
+    /// As [`Write::request_id`], for the first request. If that request uses up the id, the second gets an id of the session.
     pub fn request_id(mut self, id: RequestId) -> Self {
         self.request_id = Some(id);
         self
@@ -104,17 +80,12 @@ impl Decision<'_> {
         self.traceparent = Some(context.into());
     }
 
-    /// Whether [`Decision::send`] needed more than one request. After an unknown outcome, read the conflict and decide again.
-    pub fn is_split(&self) -> bool {
-        self.is_split
+    /// Whether [`Decision::send`] needed its second request. After an unknown outcome, read the conflict and decide again.
+    pub fn used_second_request(&self) -> bool {
+        self.used_second_request
     }
 
-    /// The number of objects that were written before the last request. They stay written if the decision fails later.
-    pub fn written_ahead(&self) -> usize {
-        self.written_ahead
-    }
-
-    /// Returns the result of the request that removed the conflict, or of the first request that was not applied.
+    /// Returns the result of the last request. Either all operations have run and the conflict is removed, or nothing has changed.
     pub async fn send(&mut self) -> Result<Written, Error> {
         let whole = self.namespace.decide(self.conflict);
         let whole = whole.wire(self.ops.clone(), self.conditions.clone());
@@ -123,64 +94,24 @@ impl Decision<'_> {
         if !is_too_large(&result, self.ops.len()) {
             return result;
         }
-        self.is_split = true;
+        self.used_second_request = true;
         // A request that was refused has not used its id.
         let unused_id = self.request_id.filter(|_| result.is_err());
-        let objects = self.objects().into_iter();
-        let (ahead, last): (Vec<_>, Vec<_>) =
-            objects.partition(|object| self.may_split_ops && object.is_idempotent());
-        let mut steps: Vec<&[ObjectOps]> = ahead.chunks(OBJECTS_PER_STEP).rev().collect();
-        let mut too_large_alone = Vec::new();
-        while let Some(step) = steps.pop() {
-            let write = self.namespace.transaction();
-            let write = step
-                .iter()
-                .fold(write, |write, object| object.add_to(write));
-            let result = self.prepare(write, None).await;
-            match &result {
-                Ok(written) if written.applied() => self.written_ahead += step.len(),
-                _ if !is_too_large(&result, 0) => return result,
-                // A resolution has higher limits than other requests.
-                _ if step.len() == 1 => too_large_alone.push(&step[0]),
-                _ => {
-                    let (first, second) = step.split_at(step.len() / 2);
-                    steps.extend([second, first]);
-                }
-            }
-        }
-        let last: Vec<&ObjectOps> = last.iter().chain(too_large_alone).collect();
-        self.send_last(&last, unused_id).await
+        self.prepare(self.testing_only_written_objects(), unused_id)
+            .await
     }
 
-    /// Removes the conflict and writes the remaining objects.
-    async fn send_last(
-        &self,
-        objects: &[&ObjectOps],
-        id: Option<RequestId>,
-    ) -> Result<Written, Error> {
-        let ops: Vec<v1::Op> = match self.may_split_ops {
-            true => objects
-                .iter()
-                .flat_map(|object| object.ops.clone())
-                .collect(),
-            // The indexes of the results are those of the caller's operations.
-            false => self.ops.clone(),
-        };
-        let count = ops.len();
-        let write = self
-            .namespace
-            .transaction()
-            .wire(ops, self.conditions.clone());
+    fn testing_only_written_objects(&self) -> Write {
+        let write = self.namespace.transaction();
+        let write = write.wire(self.ops.clone(), self.conditions.clone());
         let write = write.resolve(self.conflict.id, self.conflict.pair);
-        let tested = objects
-            .iter()
-            .fold(write.clone(), |write, object| object.test(write));
-        let result = self.prepare(tested, id).await;
-        if !is_too_large(&result, count) || objects.is_empty() || !self.may_split_ops {
-            return result;
-        }
-        // Long keys leave no room for the conditions. The removal of the conflict still makes the operations run only once.
-        self.prepare(write, id.filter(|_| result.is_err())).await
+        let keys: BTreeSet<&Bytes> = self.ops.iter().filter_map(op_key).collect();
+        let written = self.conflict.here.iter();
+        let written = written.filter(|here| keys.contains(&here.key));
+        written.fold(write, |write, here| match &here.object {
+            Some(object) => write.if_pair(here.key.clone(), object.pair),
+            None => write.if_absent(here.key.clone()),
+        })
     }
 
     fn prepare(&self, mut write: Write, id: Option<RequestId>) -> Write {
@@ -191,48 +122,6 @@ impl Decision<'_> {
             write = write.traceparent(context.clone());
         }
         write.copies(self.copies)
-    }
-
-    /// The operations, grouped by object. Operations on different objects do not depend on each other.
-    fn objects(&self) -> Vec<ObjectOps> {
-        let mut objects = BTreeMap::new();
-        for op in &self.ops {
-            let key = op_key(op).cloned().unwrap_or_default();
-            let object = objects.entry(key.clone()).or_insert_with(|| ObjectOps {
-                key,
-                ops: Vec::new(),
-                shown: None,
-            });
-            object.ops.push(op.clone());
-        }
-        for here in &self.conflict.here {
-            if let Some(object) = objects.get_mut(&here.key) {
-                object.shown = Some(here.object.as_ref().map(|object| object.pair));
-            }
-        }
-        objects.into_values().collect()
-    }
-}
-
-impl ObjectOps {
-    /// Whether running the operations twice leaves the same object as running them once.
-    fn is_idempotent(&self) -> bool {
-        let mut kinds = self.ops.iter().filter_map(|op| op.kind.as_ref());
-        let replaces = |kind: &Kind| matches!(kind, Kind::Put(_) | Kind::Delete(_));
-        kinds.clone().any(replaces)
-            || !kinds.any(|kind| matches!(kind, Kind::Add(_) | Kind::Append(_)))
-    }
-
-    fn add_to(&self, write: Write) -> Write {
-        self.test(write).wire(self.ops.clone(), [])
-    }
-
-    fn test(&self, write: Write) -> Write {
-        match self.shown {
-            Some(Some(pair)) => write.if_pair(self.key.clone(), pair),
-            Some(None) => write.if_absent(self.key.clone()),
-            None => write,
-        }
     }
 }
 

@@ -320,7 +320,7 @@ impl Write {
         let session = self.namespace.session().clone();
         let is_first = session.begin_write(id);
         match self.send_attempts().await {
-            Err(error) if !is_first => Err(error.after_possible_run(Some(id))),
+            Err(error) if !is_first => Err(error.after_earlier_call(id)),
             Err(error) if error.applied() == Applied::No => {
                 session.on_not_run(id);
                 Err(error)

@@ -187,8 +187,8 @@ impl Peers {
                 self.send_until(receipts, to, outbox, batches).await
             }
             Err(status) if status.code() == Code::Unimplemented => {
-                // Without a window, a ping may wait behind megabytes.
-                match self.channels.for_transfers().get(&address, expected) {
+                // The ordinary connection detects a dead peer within seconds. The one for transfers would take half a minute.
+                match self.channels.get(&address, expected) {
                     Ok(channel) => self.stream_without_receipts(channel, to, outbox).await,
                     Err(why) => return Ended::NotOpened(why),
                 }

@@ -1,7 +1,7 @@
 //! `understudy conflicts`: what failovers cut off and could not apply again, both sides of each, and a person's decision.
 //!
 //! A decision is a write under a request id of its own. It runs only while the conflict and its objects are as they were shown,
-//! and takes the conflict away together with whatever it writes. The client splits a decision that is too large for one request.
+//! and takes the conflict away together with whatever it writes.
 
 use super::bytes::{to_json, to_text};
 use super::client::{ClientFlags, Context};
@@ -9,8 +9,7 @@ use super::exit::{CommandError, CommandResult, Exit};
 use super::listing::{Listing, Table};
 use super::output::{Rows, note, print_raw};
 use super::show::{
-    change_text, failed_text, object_json, object_text, or_dash, outcome_text, position_json,
-    record_json,
+    change_text, object_json, object_text, or_dash, outcome_text, position_json, record_json,
 };
 use super::write::{WriteFlags, failed, print_results, told, traced};
 use clap::Subcommand;
@@ -19,6 +18,7 @@ use std::io::BufRead;
 use std::path::PathBuf;
 use understudy_client::object::pair;
 use understudy_client::proto::NodeId;
+use understudy_client::proto::failure::Reason;
 use understudy_client::v1::get_outcome_response::found::Where;
 use understudy_client::{
     Conflict, ConflictId, ConflictSummary, Error, FailedOp, Level, LogEvent, LogPosition,
@@ -240,6 +240,8 @@ fn print_sides(conflict: &Conflict) -> std::io::Result<()> {
     table.finish()
 }
 
+const KEEP_INSTEAD: &str = "save the output of `understudy conflicts show -o json`, decide with --keep, and write the objects with ordinary requests";
+
 async fn decide(context: &Context, resolve: Resolve) -> CommandResult {
     let id = resolve.id;
     // Found or not: the shard's primary said so.
@@ -282,42 +284,33 @@ async fn decide(context: &Context, resolve: Resolve) -> CommandResult {
         sending.send().await
     });
     let result = result.await;
-    let (what, ahead) = (format!("resolving {id}"), decision.written_ahead());
+    let what = format!("resolving {id}");
     match result {
-        Ok(written) if written.applied() || ahead == 0 => {
-            if ahead > 0 {
-                note!(
-                    "the conflict was too large for one request; earlier requests wrote {ahead} of its objects"
-                );
+        Ok(written) => {
+            if let Outcome::Failed {
+                why: FailedOp::TooLarge,
+                ..
+            } = written.outcome
+            {
+                note!("the decision does not fit into one record; {KEEP_INSTEAD}");
             }
             print_results(context.output, &written)
         }
-        Err(error) if decision.is_split() && error.request_id().is_some() => Err(CommandError {
-            todo: format!(
-                "run `understudy conflicts show {id}`, and decide again if the conflict is still open"
-            ),
-            ..failed(context.output, &what, &error)
-        }),
-        Err(error) if ahead == 0 => Err(failed(context.output, &what, &error)),
-        result => Err(partly_taken(id, ahead, result)),
+        Err(error) => {
+            let mut failed = failed(context.output, &what, &error);
+            if decision.used_second_request() && error.request_id().is_some() {
+                failed.todo = format!(
+                    "run `understudy conflicts show {id}`, and decide again if the conflict is still open"
+                );
+            } else if error
+                .failure()
+                .is_some_and(|it| it.reason == Reason::TooLarge)
+            {
+                failed.todo = KEEP_INSTEAD.to_string();
+            }
+            Err(failed)
+        }
     }
-}
-
-/// The error of a split decision that stopped after it had written some objects.
-fn partly_taken(id: ConflictId, written: usize, result: Result<Written, Error>) -> CommandError {
-    let why = match result.map(|written| written.outcome) {
-        Err(error) => error.to_string(),
-        Ok(Outcome::Failed { why, .. }) => format!(
-            "an operation cannot run on its object ({})",
-            failed_text(why)
-        ),
-        Ok(_) => "the conflict or one of its objects has changed since it was read".to_string(),
-    };
-    let what = format!("{written} objects of {id} were written, but the conflict was not resolved");
-    let todo = format!(
-        "run `understudy conflicts show {id}`, and decide again; taking it again applies nothing twice"
-    );
-    CommandError::new(Exit::Failed, what, why, todo)
 }
 
 fn nothing_to_take(conflict: &Conflict) -> CommandError {

@@ -79,11 +79,12 @@ async fn delete_all(
     let namespace = context.namespace();
     let what = named("prefix deletion", &prefix);
     let shards = namespace.shards_of_prefix(&prefix).await;
-    let shards = shards.map_err(|error| CommandError::of(what.clone(), &error))?;
+    let shards = shards
+        .map_err(|error| CommandError::of(what.clone(), &error).before_write(flags.request_id))?;
     let mut deleted = 0;
     for shard in shards {
         let write = flags.apply(namespace.delete_prefix_in(shard, prefix.clone()));
-        let error = match write.await.map(|written| written.deleted()) {
+        let mut error = match write.await.map(|written| written.deleted()) {
             Ok(Some(more)) => {
                 deleted += more;
                 continue;
@@ -92,14 +93,26 @@ async fn delete_all(
                 let why = format!("the objects in shard {shard} do not fit into one record");
                 CommandError::new(Exit::Failed, what, why, USE_BATCHES)
             }
-            Err(Error::Invalid(failure)) if failure.reason == Reason::TooLarge => CommandError {
-                todo: USE_BATCHES.to_string(),
-                ..CommandError::of(what, &Error::Invalid(failure))
-            },
+            Err(error)
+                if error
+                    .failure()
+                    .is_some_and(|it| it.reason == Reason::TooLarge) =>
+            {
+                CommandError {
+                    todo: USE_BATCHES.to_string(),
+                    ..CommandError::of(what, &error)
+                }
+            }
             Err(error) => stopped(context, &what, &error),
         };
         if deleted > 0 {
             note!("{deleted} objects of other shards were deleted");
+            error.why = error
+                .why
+                .replace("nothing was changed", "this shard is unchanged");
+            error.todo = error
+                .todo
+                .replace("nothing was changed", "this shard is unchanged");
         }
         return Err(error);
     }
@@ -133,8 +146,9 @@ async fn delete_in_batches(
 
 /// The deletion of a prefix has no request id to retry with.
 fn stopped(context: &Context, what: &str, error: &Error) -> CommandError {
+    let is_final = error.failure().is_some_and(|it| it.ends_retries());
     let mut error = failed(context.output, what, error);
-    if error.exit == Exit::Unknown {
+    if error.exit == Exit::Unknown && !is_final {
         error.todo = "run the same command again".to_string();
     }
     error

@@ -71,11 +71,10 @@ pub(super) async fn decide(
                 let (namespace, choice) = (&decision.namespace, &decision.choice);
                 format!("decide conflict {id} of namespace {namespace}: {choice}")
             });
-            let (written, ahead) = write(&cluster.client, &decision, &conflict, request).await;
+            let written = write(&cluster.client, &decision, &conflict, request).await;
             who.ended(|| outcome(&written));
             match written {
                 Ok(written) if written.applied() => {}
-                _ if ahead > 0 => return Err(partly_taken(&this, ahead)),
                 Ok(_) => return Err(changed(&this)),
                 Err(error) => return Err(failed(&this, &error)),
             }
@@ -94,14 +93,13 @@ pub(super) async fn decide(
     Ok(Redirect::to(&there).into_response())
 }
 
-/// Returns the result of the last request, and the number of objects that earlier requests wrote.
 async fn write(
     client: &Client,
     decision: &Decision,
     conflict: &Conflict,
     request: RequestId,
-) -> (Result<Written, Error>, usize) {
-    // Further requests of a large decision need ids that no earlier submission of this form has used.
+) -> Result<Written, Error> {
+    // The second request of a large decision needs an id that no earlier submission of this form has used.
     let session = client.new_session();
     let namespace = session.namespace(&decision.namespace);
     let taken = namespace
@@ -109,7 +107,7 @@ async fn write(
         .filter(|_| decision.choice == "take");
     let chosen = taken.unwrap_or_else(|| namespace.keep(conflict));
     let mut chosen = chosen.request_id(request);
-    (chosen.send().await, chosen.written_ahead())
+    chosen.send().await
 }
 
 fn outcome(written: &Result<Written, Error>) -> Outcome {
@@ -142,16 +140,9 @@ fn changed(this: &Page) -> Response {
     told(this, StatusCode::CONFLICT, why)
 }
 
-fn partly_taken(this: &Page, written: usize) -> Response {
-    let why = format!(
-        "The conflict needs several requests, and one of them failed after {written} objects were written. Open the conflict again: taking it again applies nothing twice."
-    );
-    told(this, StatusCode::CONFLICT, &why)
-}
-
 fn failed(this: &Page, error: &Error) -> Response {
     match error.class() {
-        Class::Unknown => told(
+        Class::Unknown if !error.failure().is_some_and(|it| it.ends_retries()) => told(
             this,
             StatusCode::GATEWAY_TIMEOUT,
             "It is not known yet whether the decision took effect. Load this page again: it sends the same decision, which takes effect only once.",

@@ -12,6 +12,7 @@ use understudy_protocol::request::Op;
 use understudy_protocol::shard::Settings;
 use understudy_protocol::shard::effect::Input;
 use understudy_protocol::shard::message::Message;
+use understudy_protocol::store::Room;
 use understudy_protocol::testing::LimitedLink;
 use understudy_protocol::time::{Duration, Instant};
 
@@ -311,5 +312,14 @@ fn a_copy_leaves_the_set_when_its_link_stops_in_the_middle_of_a_record() {
     assert!(!pair.asked_to_drop());
     pair.link().bytes_per_second = 1;
     pair.pass_ms(1_500);
+    assert!(pair.asked_to_drop());
+}
+
+#[test]
+fn a_copy_leaves_the_set_when_its_full_disk_refuses_the_same_record_again_and_again() {
+    let mut pair = Pair::new(8, 2, Way::Records);
+    pair.copy.store.room = Room::Short { left: 1_000_000 };
+    pair.write(LIVE, 0, 1, 1_000_000);
+    pair.pass_ms(5_000);
     assert!(pair.asked_to_drop());
 }

@@ -40,6 +40,13 @@ pub(super) async fn leave(node: &Node, limit: Duration) {
 
 /// Flushes the store, so that the next start has nothing to replay. If that fails or takes longer than `limit`, nothing is lost.
 pub(super) async fn flush_store(node: &Node, limit: Duration) {
+    // After a fatal write error the process writes nothing more.
+    if matches!(
+        node.writer.state(),
+        understudy_store::storage::State::Failed(_)
+    ) {
+        return;
+    }
     let database = node.database.clone();
     let flush = tokio::task::spawn_blocking(move || database.flush_all());
     let why = match timeout(limit, flush).await {

@@ -13,6 +13,7 @@
 //! 3. Independently of rule 2, the store runs one flush at a time (`tuning`), and RocksDB takes flush requests in their order. The limit
 //!    is per database, whatever size the thread pool of the process has.
 //! 4. A failed flush stops writes and cancels the queued flushes. Recovery flushes all families again.
+//!    After a failed sync of the directory RocksDB's recovery never finishes: nothing is lost, but the node needs a restart.
 //!
 //! None of these rules depends on the number of processors.
 //!

@@ -119,22 +119,19 @@ async fn the_largest_conflicts_are_shown_and_resolved() {
     command(&cluster, &["conflicts", "resolve", &id, "--keep"]);
     assert_eq!(count(&orders, "long/").await, 1_000);
 
-    for prefix in ["heavy/", "grown/"] {
-        let id = conflict(&orders, prefix).await.id.to_string();
-        command(&cluster, &["conflicts", "resolve", &id, "--take"]);
-        assert_eq!(count(&orders, prefix).await, 0);
+    // Taking these would exceed a record. That changes nothing, and the conflicts can still be removed.
+    for (prefix, objects) in [("heavy/", 8), ("grown/", 24), ("mixed/", 5)] {
+        let conflict = conflict(&orders, prefix).await;
+        let taken = orders.take(&conflict).unwrap().send().await;
+        assert!(!taken.is_ok_and(|it| it.applied()), "{prefix}");
+        let id = conflict.id.to_string();
+        command(&cluster, &["conflicts", "resolve", &id, "--keep"]);
+        assert_eq!(count(&orders, prefix).await, objects);
     }
-
-    // The addition runs once, together with the removal of the conflict.
-    let mixed = conflict(&orders, "mixed/").await;
-    let mut decision = orders.take(&mixed).unwrap();
-    assert!(decision.send().await.unwrap().applied());
-    assert_eq!(decision.written_ahead(), 4);
-    assert!(!orders.take(&mixed).unwrap().send().await.unwrap().applied());
     let total = orders.get("mixed/total").await.unwrap().unwrap();
-    assert_eq!(total.counter(""), Some(6));
+    assert_eq!(total.counter(""), Some(1));
     let object = orders.get("mixed/3").await.unwrap().unwrap();
-    assert_eq!(object.value().unwrap()[0], b'n');
+    assert_eq!(object.value().unwrap()[0], b'o');
 
     assert_eq!(
         command(&cluster, &["conflicts", "list"])["conflicts"],

@@ -25,6 +25,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use understudy_client::{Namespace, Outcome, RequestId, Write};
+use understudy_proto::failure::Reason;
 use window::SendWindow;
 
 /// Load objects or operations from JSON, or from a table.
@@ -105,7 +106,17 @@ async fn send(
     let written = window
         .send(bytes as u64, write.send())
         .await
-        .map_err(|error| CommandError::of(&what, &error))?;
+        .map_err(|error| {
+            let mut failed = CommandError::of(&what, &error);
+            // A key outside the caller's grants fails its own line, and does not stop the import.
+            if error
+                .failure()
+                .is_some_and(|it| it.reason == Reason::PermissionDenied)
+            {
+                failed.exit = Exit::Failed;
+            }
+            failed
+        })?;
     match written.outcome {
         Outcome::Applied(_) => Ok(written.duplicate),
         Outcome::ConditionFailed { .. } | Outcome::Failed { .. } => {

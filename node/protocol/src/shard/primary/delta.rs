@@ -20,7 +20,7 @@ use super::tracker::Tracker;
 use crate::assignment::Assignment;
 use crate::dedup::DedupEntry;
 use crate::record::{Body, Record};
-use crate::shard::effect::{Context, Effect};
+use crate::shard::effect::{Bulk, Context, Effect};
 use crate::shard::local::LocalCopy;
 use crate::shard::message::{Branch, BranchMode, DeltaChunk, Message, Subscribe};
 use crate::store::{CopyProgress, StoreError};
@@ -458,6 +458,11 @@ impl DeltaScan {
             .unwrap_or(CopyProgress::Objects { after: None });
         let sent = self.sent.as_ref();
         if sent.is_some_and(|sent| sent.is_in_flight(local, context, tracker, copy, &continues)) {
+            return Ok(());
+        }
+        // The first transmission may still wait in a full send queue. The copy repeats its request.
+        let is_repeated = sent.is_some_and(|sent| sent.continues == continues);
+        if is_repeated && !context.pace.has_room(copy.node, Bulk::Chunks) {
             return Ok(());
         }
         let chunk = self.chunk(local, context, log.epoch(), subscribe.stream, continues)?;

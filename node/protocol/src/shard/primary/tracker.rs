@@ -60,6 +60,9 @@ struct Progress {
     beacon_sent: Option<Instant>,
     /// Since when it does not, as far as pulses showed it.
     stands_since: Option<Instant>,
+    /// The copy has subscribed since its last progress. Records in transit may then be retransmissions, such as those of a record that
+    /// the copy's full disk refused, and do not count as progress.
+    resubscribed: bool,
 }
 
 /// A joining copy that is about to be a secondary.
@@ -104,6 +107,7 @@ impl Tracker {
         let stages = subscribe.copying.is_some() || feed == Feed::Chunks;
         let progress = self.copies.entry(subscribe.copy).or_default();
         progress.subscribed = true;
+        progress.resubscribed = true;
         progress.row = None;
         // Its position may still be on its way to its disk; it acknowledges as soon as it knows its branch.
         progress.durable = LogPosition::ZERO;
@@ -141,6 +145,7 @@ impl Tracker {
         if ack.position > progress.furthest || ack.position >= self.pulsed {
             (progress.goes_on, progress.went_on) = (true, Some(now));
             progress.stands_since = None;
+            progress.resubscribed = false;
         }
         progress.acknowledged = true;
         progress.row = progress.row.max(ack.row);
@@ -176,6 +181,7 @@ impl Tracker {
     pub fn count_transfers(&mut self, local: &LocalCopy, pace: &dyn Pace) {
         for (copy, progress) in &mut self.copies {
             if let Some(since) = &mut progress.stands_since
+                && !progress.resubscribed
                 && let Some(transit) = pace.in_transit(copy.node, local.shard())
                 && transit.first.version <= progress.durable.version.next()
             {
