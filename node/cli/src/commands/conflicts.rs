@@ -21,8 +21,8 @@ use understudy_client::proto::NodeId;
 use understudy_client::proto::failure::Reason;
 use understudy_client::v1::get_outcome_response::found::Where;
 use understudy_client::{
-    Conflict, ConflictId, ConflictSummary, Error, FailedOp, Level, LogEvent, LogPosition,
-    Namespace, Outcome, RequestId, Standing, Written, v1,
+    Conflict, ConflictId, ConflictSummary, FailedOp, Level, LogEvent, LogPosition, Namespace,
+    Outcome, RequestId, Standing, Written, v1,
 };
 use understudy_ports::json::{Line, parse};
 
