@@ -213,7 +213,9 @@ impl Subscription {
             }
         };
         let cached = opened.as_ref().and_then(|opened| opened.cache.of());
-        if let Some(cluster) = cached.and_then(|of| crate::ClusterId::from_slice(&of.cluster_id)) {
+        if let Some(cluster) =
+            cached.and_then(|of| understudy_proto::ClusterId::from_slice(&of.cluster_id))
+        {
             shared.servers.cluster().set(cluster);
         }
         let id = opened

@@ -295,7 +295,10 @@ const BANS: &[Ban] = &[
         within: &["proto/src"],
         names: &["std::fs", "std::net", "std::time", "std::thread"],
         because: "understudy-proto is words: ids, limits, failures and messages",
-        except: &[],
+        except: &[(
+            "proto/src/address.rs",
+            "parses IPv6 addresses, and opens no socket",
+        )],
     },
     Ban {
         within: &["jepsen/src/sim"],

@@ -307,9 +307,19 @@ async fn a_subscriber_follows_only_the_cluster_of_its_cache(
     created.unwrap();
     client.namespace("config").put("k", "v").await.unwrap();
     let cache = tempfile::tempdir().unwrap();
-    let start = |endpoints: &[&String]| {
+    let start = async |endpoints: &[&String]| loop {
         let subscription = Subscription::to("config", endpoints).cache(cache.path());
-        subscription.settings(settings()).fresh().start()
+        match subscription.settings(settings()).fresh().start().await {
+            // The thread of the previous subscriber unlocks the cache shortly after `leave` returns.
+            Err(error)
+                if error
+                    .to_string()
+                    .contains("another process uses this cache") =>
+            {
+                sleep(Duration::from_millis(10)).await;
+            }
+            started => break started,
+        }
     };
     start(&[&ours.manager]).await.unwrap().leave().await;
     let subscriber = start(&[&theirs.manager, &ours.manager]).await.unwrap();
