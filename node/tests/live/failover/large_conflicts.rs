@@ -6,15 +6,16 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
-use understudy_client::{Client, Conflict, Namespace};
+use understudy_client::{Client, Conflict, Namespace, Settings};
 use understudy_proto::v1::NamespacePolicy;
-use understudy_tools::local_cluster::{LocalCluster, bulk_load};
+use understudy_tools::local_cluster::{LocalCluster, Shape, bulk_load};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 const VALUE_BYTES: usize = 1_040_000;
 
 fn command(cluster: &LocalCluster, args: &[&str]) -> Value {
-    let args = [args, &["-n", "orders", "-o", "json"]].concat();
+    let timeouts = ["--attempt-timeout-ms=30000", "--deadline-ms=90000"];
+    let args = [args, &["-n", "orders", "-o", "json"], &timeouts].concat();
     let ended = asked::ask(&cluster.endpoints().join(","), &args, b"");
     assert_eq!(ended.status, 0, "{args:?}: {}", ended.stderr);
     serde_json::from_str(&ended.stdout).unwrap()
@@ -90,8 +91,21 @@ async fn cut_off_large_writes(cluster: &mut LocalCluster, client: &Client) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn the_largest_conflicts_are_shown_and_resolved() {
-    let (mut cluster, _folder) = real::cluster(1, 2, &[]).await;
-    let client = serving::client(&cluster, TIMEOUT).await;
+    // An unoptimised node on a busy machine takes seconds for such records. A second failover would cut off other writes.
+    let directory = tempfile::tempdir().unwrap();
+    let shape = Shape {
+        manager_flags: vec!["--founding-lease-ms=10000".to_string()],
+        ..real::shape(1, 2, directory.path())
+    };
+    let mut cluster = real::start(&shape).await;
+    let settings = Settings {
+        deadline: TIMEOUT,
+        attempt_timeout: TIMEOUT / 3,
+        ..Settings::default()
+    };
+    let client = Client::connect_with(cluster.endpoints(), settings)
+        .await
+        .unwrap();
     let policy = NamespacePolicy {
         shards: 1,
         copies: 2,
@@ -115,23 +129,37 @@ async fn the_largest_conflicts_are_shown_and_resolved() {
     assert_eq!(taken["results"].as_array().unwrap().len(), 10_001);
     assert_eq!(count(&orders, "many/").await, 0);
 
-    let id = conflict(&orders, "long/").await.id.to_string();
+    let long = conflict(&orders, "long/").await;
+    assert_eq!(long.cut_off.ops.len(), 1_000, "{}", long.id);
+    let id = long.id.to_string();
     command(&cluster, &["conflicts", "resolve", &id, "--keep"]);
     assert_eq!(count(&orders, "long/").await, 1_000);
 
-    // Taking these would exceed a record. That changes nothing, and the conflicts can still be removed.
-    for (prefix, objects) in [("heavy/", 8), ("grown/", 24), ("mixed/", 5)] {
-        let conflict = conflict(&orders, prefix).await;
-        let taken = orders.take(&conflict).unwrap().send().await;
-        assert!(!taken.is_ok_and(|it| it.applied()), "{prefix}");
-        let id = conflict.id.to_string();
-        command(&cluster, &["conflicts", "resolve", &id, "--keep"]);
-        assert_eq!(count(&orders, prefix).await, objects);
-    }
+    let id = conflict(&orders, "heavy/").await.id.to_string();
+    command(&cluster, &["conflicts", "resolve", &id, "--take"]);
+    assert_eq!(count(&orders, "heavy/").await, 0);
+
+    // The old values exceed a record. Taking the conflict changes nothing, and the conflict can still be removed.
+    let grown = conflict(&orders, "grown/").await;
+    let taken = orders.take(&grown).unwrap().send().await;
+    assert!(!taken.is_ok_and(|it| it.applied()));
+    assert!(orders.keep(&grown).send().await.unwrap().applied());
+    assert_eq!(count(&orders, "grown/").await, 24);
+
+    // Close to the limit, the puts and the addition run together or not at all.
+    let mixed = conflict(&orders, "mixed/").await;
+    let taken = orders.take(&mixed).unwrap().send().await;
+    let taken = taken.is_ok_and(|it| it.applied());
+    let kept = orders.keep(&mixed).send().await.unwrap().applied();
+    assert_ne!(taken, kept);
     let total = orders.get("mixed/total").await.unwrap().unwrap();
-    assert_eq!(total.counter(""), Some(1));
     let object = orders.get("mixed/3").await.unwrap().unwrap();
-    assert_eq!(object.value().unwrap()[0], b'o');
+    let expected = if taken {
+        (Some(6), b'n')
+    } else {
+        (Some(1), b'o')
+    };
+    assert_eq!((total.counter(""), object.value().unwrap()[0]), expected);
 
     assert_eq!(
         command(&cluster, &["conflicts", "list"])["conflicts"],

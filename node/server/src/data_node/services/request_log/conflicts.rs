@@ -36,6 +36,8 @@ const READ_BYTES: usize = 1024 * 1024;
 const KEYS_BYTES: usize = 1024;
 /// How often a conflict that changes while it is read is read again.
 const ROUNDS: usize = 5;
+/// A read occupies the shard's data thread, and a thread that stalls loses its leases.
+const KEYS_PER_READ_MAX: usize = 1_000;
 
 /// Where a conflict stands in a list: the shard's index, then its key.
 type Place = (u32, Bytes);
@@ -363,7 +365,7 @@ async fn read_all(
     keys: &[Bytes],
 ) -> Result<(Vec<Option<Object>>, bool), Failure> {
     let mut objects: Vec<Option<Object>> = Vec::with_capacity(keys.len());
-    let (mut batch, mut bytes, mut stripped) = (keys.len(), 0, 0);
+    let (mut batch, mut bytes, mut stripped) = (KEYS_PER_READ_MAX, 0, 0);
     while objects.len() < keys.len() {
         let rest = &keys[objects.len()..];
         let some = &rest[..batch.min(rest.len())];
