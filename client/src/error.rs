@@ -285,7 +285,8 @@ fn under(request_id: &Option<RequestId>) -> String {
     }
 }
 
-#[cfg(all(test, feature = "grpc"))]
+#[cfg(feature = "grpc")]
+#[cfg(test)]
 mod tests {
     use super::*;
     use understudy_proto::{ClientId, Sequence};
