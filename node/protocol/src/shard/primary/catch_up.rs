@@ -59,8 +59,8 @@ impl Primary {
         let Some(since) = since else {
             self.joining.begins_anew(local, copy, out);
             let sent = self.streams.sent_chunk(copy);
-            let tracker = &self.tracker;
-            if !sent.is_some_and(|it| it.is_in_flight(local, context, tracker, copy, &progress)) {
+            let answered = self.tracker.answered_beacon(copy);
+            if !sent.is_some_and(|it| it.is_in_flight(local, context, answered, &progress)) {
                 self.streams.wait_for_chunk(copy, progress);
             }
             return Ok(self.send_chunks(local, context, out)?);

@@ -457,7 +457,8 @@ impl DeltaScan {
             .copying
             .unwrap_or(CopyProgress::Objects { after: None });
         let sent = self.sent.as_ref();
-        if sent.is_some_and(|sent| sent.is_in_flight(local, context, tracker, copy, &continues)) {
+        let answered = tracker.answered_beacon(copy);
+        if sent.is_some_and(|sent| sent.is_in_flight(local, context, answered, &continues)) {
             return Ok(());
         }
         // The first transmission may still wait in a full send queue. The copy repeats its request.

@@ -6,12 +6,10 @@
 //!
 //! Ignoring a request is safe, because it is the same as losing it. If messages are reordered, a chunk is sent twice, which is also safe.
 
-use super::tracker::Tracker;
 use crate::shard::effect::Context;
 use crate::shard::local::LocalCopy;
 use crate::store::CopyProgress;
 use crate::time::Instant;
-use understudy_proto::CopyId;
 
 /// A copy that answers no beacons gets its chunk again after this many intervals.
 const IN_FLIGHT_INTERVALS_MAX: u64 = 300;
@@ -24,12 +22,12 @@ pub struct SentChunk {
 
 impl SentChunk {
     /// Whether this is the chunk that the copy asks for, and it may still arrive. Holds only at the moment when the request arrives.
+    /// `answered_beacon`: when the newest beacon that the copy has answered was sent.
     pub fn is_in_flight(
         &self,
         local: &LocalCopy,
         context: &Context<'_>,
-        tracker: &Tracker,
-        copy: CopyId,
+        answered_beacon: Option<Instant>,
         requested: &CopyProgress,
     ) -> bool {
         // Without beacons nothing would show a loss.
@@ -37,7 +35,7 @@ impl SentChunk {
         let limit = local.interval().scale(IN_FLIGHT_INTERVALS_MAX, 1);
         self.continues == *requested
             && sends_beacons
-            && !tracker.answered_beacon_after(copy, self.at)
+            && answered_beacon.is_none_or(|sent| sent <= self.at)
             && context.now.since(self.at) < limit
     }
 }

@@ -335,10 +335,9 @@ impl Tracker {
         answered.is_some_and(|at| now.since(at) <= intervals(local, RECENT_INTERVALS))
     }
 
-    /// Whether it has answered a beacon that was sent after that time.
-    pub fn answered_beacon_after(&self, copy: CopyId, time: Instant) -> bool {
-        let sent = self.copies.get(&copy).and_then(|it| it.beacon_sent);
-        sent.is_some_and(|sent| sent > time)
+    /// When the newest beacon that the copy has answered was sent.
+    pub fn answered_beacon(&self, copy: CopyId) -> Option<Instant> {
+        self.copies.get(&copy)?.beacon_sent
     }
 
     /// Whether a candidate lacks something that is logged here, and may still get it. One that has not subscribed yet, or begins anew,
