@@ -110,6 +110,14 @@ pub const NAMESPACES_MAX: usize = 10_000;
 pub const LOST_STORES_MAX: usize = 10_000;
 /// Changes of primaries that managers remember; the oldest are forgotten.
 pub const FAILOVERS_KEPT: usize = 1_000;
+/// Changes of the tables that a manager keeps for watchers; a watcher that needs older ones gets `COMPACTED`.
+pub const TABLE_CHANGES_MAX: usize = 16_384;
+/// Bytes of these changes; the same.
+pub const TABLE_CHANGES_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// A manager's log after its snapshot, unless the snapshot is larger; the manager makes a new snapshot.
+pub const MANAGER_LOG_BYTES_MAX: u64 = 64 * 1024 * 1024;
+/// A manager's log before its snapshot; the oldest entries are removed.
+pub const MANAGER_LOG_KEPT_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// Clients that wrote within the last day.
 pub const SESSIONS_MAX: usize = 10_000_000;
 /// Bindings.

@@ -369,6 +369,7 @@ fn report(shard: ShardId, replica: &Replica) -> CopyReport {
         followed: report.followed,
         orphans: report.orphans,
         damaged: replica.is_damaged(),
+        transfer_batches: replica.transfer_batches(),
     }
 }
 

@@ -17,7 +17,7 @@ use crate::directory::Directory;
 use breaks::Breaks;
 use bytes::Bytes;
 use outbox::{GATHER, Outbox};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use parts::Splitter;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -53,7 +53,7 @@ pub struct Peers {
     directory: Arc<RwLock<Directory>>,
     channels: Channels,
     threads: Vec<Handle>,
-    outboxes: Mutex<HashMap<NodeId, Arc<Outbox>>>,
+    outboxes: RwLock<HashMap<NodeId, Arc<Outbox>>>,
     sent: SentBytes,
     /// What every batch tells of this node's own stop.
     stage: AtomicU32,
@@ -89,7 +89,7 @@ impl Peers {
             directory,
             channels,
             threads,
-            outboxes: Mutex::default(),
+            outboxes: RwLock::default(),
             sent: SentBytes::default(),
             stage: AtomicU32::new(Stage::Serving as u32),
         }
@@ -112,13 +112,13 @@ impl Peers {
 
     /// Whether the send queue to that node needs more data of this kind.
     pub fn has_room(&self, to: NodeId, bulk: Bulk) -> bool {
-        let outbox = self.outboxes.lock().get(&to).cloned();
+        let outbox = self.outboxes.read().get(&to).cloned();
         outbox.is_none_or(|outbox| outbox.inspect(|queue| queue.has_room(bulk)))
     }
 
     /// The records of the shard that still wait for that node.
     pub fn in_transit(&self, to: NodeId, shard: ShardId) -> Option<InTransit> {
-        let outbox = self.outboxes.lock().get(&to).cloned()?;
+        let outbox = self.outboxes.read().get(&to).cloned()?;
         outbox.inspect(|queue| queue.in_transit(shard))
     }
 
@@ -136,7 +136,10 @@ impl Peers {
     }
 
     fn outbox(self: &Arc<Self>, to: NodeId) -> Arc<Outbox> {
-        let mut outboxes = self.outboxes.lock();
+        if let Some(outbox) = self.outboxes.read().get(&to) {
+            return outbox.clone();
+        }
+        let mut outboxes = self.outboxes.write();
         let start = || {
             let outbox = Arc::new(Outbox::default());
             let thread = &self.threads[to.0 as usize % self.threads.len()];
@@ -179,7 +182,7 @@ impl Peers {
             Err(why) => return Ended::NotOpened(why),
         };
         let mut client =
-            PeerClient::new(channel).max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX);
+            PeerClient::new(channel.clone()).max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX);
         let (batches, stream) = mpsc::channel(BATCHES_WAITING);
         let end = match client.send(ReceiverStream::new(stream)).await {
             Ok(receipts) => {
@@ -187,11 +190,7 @@ impl Peers {
                 self.send_until(receipts, to, outbox, batches).await
             }
             Err(status) if status.code() == Code::Unimplemented => {
-                // The ordinary connection detects a dead peer within seconds. The one for transfers would take half a minute.
-                match self.channels.get(&address, expected) {
-                    Ok(channel) => self.stream_without_receipts(channel, to, outbox).await,
-                    Err(why) => return Ended::NotOpened(why),
-                }
+                self.stream_without_receipts(channel, to, outbox).await
             }
             Err(status) => return Ended::NotOpened(describe(&address, &status)),
         };

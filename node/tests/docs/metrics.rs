@@ -40,6 +40,10 @@ fn read(text: &str, role: &'static str, metrics: &mut BTreeMap<String, Metric>) 
             let metric = metrics.entry(family.to_string()).or_default();
             metric.help = help.trim_end_matches('.').to_string();
             metric.shown_by.insert(role);
+            // A family with labels has no sample in a healthy cluster.
+            if metric.name.is_empty() {
+                metric.name = family.to_string();
+            }
         } else if !line.starts_with('#') {
             let end = line.find(['{', ' ']).expect("a sample has a value");
             let name = &line[..end];

@@ -423,9 +423,13 @@ fn control_settings(seed: u64, election_timeout_max: Duration) -> ControlSetting
     let eager = seed % 4 == 1;
     // Where there are sites, primaries follow their writers within seconds instead of minutes.
     let sites = Sites::draw(seed).is_some();
+    // Few faults last for the usual waits. In one world of two the leader reacts to broken links as early as the lease allows.
+    let for_links = |usual: Duration| usual.scale(seed % 2, 1);
     let ms = Duration::from_millis;
     ControlSettings {
         election_timeout_max,
+        degraded_after: for_links(usual.degraded_after),
+        isolation_max: for_links(usual.isolation_max),
         balance_after: if eager { ms(600) } else { usual.balance_after },
         balance_pause: if eager { ms(50) } else { usual.balance_pause },
         near_writers_share: if sites { 20 } else { usual.near_writers_share },

@@ -16,7 +16,7 @@ use crate::sim::setup::Cluster;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{ClientId, Epoch, LogPosition, ProcessId, Revision, ShardId};
 use understudy_protocol::control::message::{Ask, HeartbeatAnswer};
-use understudy_protocol::control::{HeartbeatFollowUp, NodeControl};
+use understudy_protocol::control::{Arrival, HeartbeatFollowUp, NodeControl};
 use understudy_protocol::copies::{Copies, Notice, StepOutput};
 use understudy_protocol::invariants::{Commit, Violation};
 use understudy_protocol::pace::CopyPace;
@@ -60,7 +60,7 @@ impl Running {
         let (env, managers) = (&platform.env, (0..managers).map(Env::manager_id));
         Running {
             id,
-            control: NodeControl::new(id, managers.collect(), INTERVAL),
+            control: NodeControl::new(id, managers.collect(), INTERVAL).with_link_reports(),
             copies: Copies::new(id, settings(&env.world.cluster)),
             rows: BTreeMap::new(),
             known: Revision::ZERO,
@@ -252,6 +252,8 @@ impl Running {
                     .find(|(_, h)| **h == host)
                     .map(|(id, _)| *id);
                 if let Some(from) = sender {
+                    self.control
+                        .received(from, Arrival::Message, platform.now());
                     self.step(shard, Input::Message { from, message }, platform);
                 }
             }

@@ -12,6 +12,14 @@ use understudy_protocol::shard::effect::{self, Caller, Input, SealedCopy};
 
 impl Running {
     pub fn on_seal(&mut self, from: Endpoint, request: SealRequest, platform: &mut Platform) {
+        if request.seals.is_empty() {
+            // A probe. Other requests get one response for each seal.
+            let answer = SealAnswer {
+                from: self.id,
+                seals: Vec::new(),
+            };
+            platform.send(from, Packet::SealAnswer(answer));
+        }
         for seal in request.seals {
             let (claim, grace) = (seal.claim(), seal.grace(request.longest));
             let (shard, epoch) = (claim.shard, claim.epoch);

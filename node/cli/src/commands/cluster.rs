@@ -161,6 +161,8 @@ async fn status(look: &StatusFlags) -> CommandResult {
         "shards_total": status.shards_total,
         "shards_without_primary": status.shards_without_primary,
         "shards_short_of_copies": status.shards_short_of_copies,
+        "shards_degraded": status.shards_degraded,
+        "degraded_links": status.degraded_links.iter().map(degraded_link_json).collect::<Vec<_>>(),
         "open_cuts": status.open_cuts,
         "orphans": status.orphans,
         "missing": status.missing,
@@ -252,10 +254,24 @@ fn managers_text(status: &v1::StatusResponse) -> String {
 }
 
 fn shards_text(status: &v1::StatusResponse) -> String {
+    let degraded = match status.shards_degraded {
+        0 => String::new(),
+        degraded => format!(", {degraded} degraded"),
+    };
     format!(
-        "{}, {} without a primary, {} short of copies",
+        "{}, {} without a primary, {} short of copies{degraded}",
         status.shards_total, status.shards_without_primary, status.shards_short_of_copies
     )
+}
+
+fn degraded_link_json(link: &v1::DegradedLink) -> Value {
+    json!({
+        "from_node": link.from_node,
+        "to_node": link.to_node,
+        "address": link.address,
+        "cause": link.cause,
+        "copies": link.copies,
+    })
 }
 
 fn grants_text(on: Option<bool>) -> String {
@@ -447,6 +463,7 @@ fn shard_json(shard: &v1::ShardInfo) -> Value {
         "open_cuts": cuts.collect::<Vec<_>>(),
         "without_primary": shard.without_primary,
         "short_of_copies": shard.short_of_copies,
+        "degraded": shard.degraded,
         "behind": shard.behind.iter().map(|(node, lag)| (node.to_string(), *lag)).collect::<BTreeMap<_, _>>(),
         "writers": shard.writers.iter().map(|of| (of.site.clone(), json!(of.permille))).collect::<serde_json::Map<_, _>>(),
     })

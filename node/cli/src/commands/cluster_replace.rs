@@ -91,6 +91,15 @@ async fn replace_manager(
     wait: Duration,
 ) -> Result<(), CommandError> {
     let cluster = context.client.cluster();
+    let what = format!("removing manager {old}");
+    let managers = cluster.managers().await;
+    let managers = managers.map_err(|error| CommandError::of(&what, &error))?;
+    let removing = async || cluster.remove_manager(old).await.map(drop);
+    let is_member = managers.managers.iter().any(|manager| manager.id == old);
+    if !is_member {
+        // This succeeds if an earlier run has removed the manager. For a wrong id it fails before anything is changed.
+        until_certain(&what, wait, &removing).await?;
+    }
     let adding = async || {
         cluster
             .add_manager(new, &at.internal, &at.public)
@@ -99,11 +108,7 @@ async fn replace_manager(
     };
     until_certain(&format!("adding manager {new}"), wait, adding).await?;
     note!("manager {new} votes");
-    let what = format!("removing manager {old}");
-    let managers = cluster.managers().await;
-    let managers = managers.map_err(|error| CommandError::of(&what, &error))?;
-    if managers.managers.iter().any(|manager| manager.id == old) {
-        let removing = async || cluster.remove_manager(old).await.map(drop);
+    if is_member {
         until_certain(&what, wait, removing).await?;
     }
     note!("manager {old} is removed");

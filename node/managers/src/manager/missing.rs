@@ -86,9 +86,10 @@ pub fn missing(tables: &Tables, silent: &[u64]) -> Vec<Missing> {
             ),
         );
     }
+    // Degraded copies have a condition of their own (`degraded.rs`).
     let short = shards
         .values()
-        .filter(|entry| is_short(tables, entry))
+        .filter(|entry| is_short(tables, entry, &[]))
         .count();
     if short > 0 {
         let up = tables
@@ -152,7 +153,8 @@ pub fn is_led(tables: &Tables, entry: &ShardRow) -> bool {
 }
 
 /// Whether complete copies are missing. One on a node that is away, or of a store that its node no longer has, is none.
-pub fn is_short(tables: &Tables, entry: &ShardRow) -> bool {
+/// Nor is one on the nodes `degraded`.
+pub fn is_short(tables: &Tables, entry: &ShardRow, degraded: &[NodeId]) -> bool {
     let wanted = tables
         .namespace(entry.namespace)
         .map_or(0, |row| row.settings.copies as usize);
@@ -160,7 +162,7 @@ pub fn is_short(tables: &Tables, entry: &ShardRow) -> bool {
         let node = tables
             .process_of(*copy)
             .and_then(|process| tables.node(process.node));
-        node.is_some_and(|node| !is_away(node.state))
+        node.is_some_and(|node| !is_away(node.state) && !degraded.contains(&node.id))
     };
     entry.full_copies().filter(there).count() < wanted
 }

@@ -1,6 +1,7 @@
 //! The life of a manager process: start the group, serve it, and on the word to stop hand leadership over and end.
 
 mod access;
+mod degraded;
 mod failovers;
 mod health;
 mod missing;
@@ -109,6 +110,7 @@ async fn live(config: ManagerConfig, process: Process) -> Result<(), RoleError> 
         "for the cluster; nodes answer for the data",
     );
     tokio::spawn(health::run(group.clone(), admin.clone(), stop.clone()));
+    tokio::spawn(degraded::watch(group.clone(), admin.clone(), stop.clone()));
     let public = tokio::spawn(listening::serve(
         listening::server_with(&config.network),
         routes,
@@ -259,6 +261,7 @@ fn raft_settings(config: &ManagerConfig) -> RaftSettings {
         election_timeout_max: Duration::from_millis(raft.election_timeout_max_ms),
         snapshot_every: raft.snapshot_every,
         log_kept: raft.log_kept,
+        ..RaftSettings::default()
     }
 }
 

@@ -19,7 +19,7 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{ClusterId, CopyId, NodeId, ProcessId, Revision, ShardId};
 use understudy_protocol::control::message::{HeartbeatAnswer, HeartbeatRequest};
 use understudy_protocol::control::{
-    Action, ControlSettings, Controller, FailoverProgress, Input, Lags, MembersKnow,
+    Action, ControlSettings, Controller, Degradation, FailoverProgress, Input, Lags, MembersKnow,
 };
 use understudy_protocol::features::Feature;
 use understudy_protocol::tables::access::GRANTS_FROM_FOUNDING;
@@ -89,6 +89,7 @@ pub(super) enum Event {
     },
     Distances(oneshot::Sender<BTreeMap<u64, Distance>>),
     Lags(oneshot::Sender<Option<Lags>>),
+    Degradations(oneshot::Sender<Option<Vec<Degradation>>>),
     MembersKnow(oneshot::Sender<Option<MembersKnow>>),
     Behind {
         revision: Revision,
@@ -188,6 +189,13 @@ impl ClusterControl {
                 let lags = answered.await.ok().flatten();
                 let lags = lags.ok_or_else(|| not_leader(&"it stepped down"))?;
                 Ok(LeaderResponse::Lags(lags))
+            }
+            LeaderRequest::Degradations => {
+                let (answer, answered) = oneshot::channel();
+                self.send(Event::Degradations(answer))?;
+                let found = answered.await.ok().flatten();
+                let found = found.ok_or_else(|| not_leader(&"it stepped down"))?;
+                Ok(LeaderResponse::Degradations(found))
             }
             LeaderRequest::Behind { revision } => {
                 let (answer, answered) = oneshot::channel();
@@ -308,6 +316,10 @@ impl Worker {
                 }
                 Event::Lags(answer) => {
                     let look = |tables: &Tables| self.controller.lags(tables);
+                    let _ = answer.send(self.group.view().look(look));
+                }
+                Event::Degradations(answer) => {
+                    let look = |tables: &Tables| self.controller.degradations(clock::now(), tables);
                     let _ = answer.send(self.group.view().look(look));
                 }
                 Event::Behind { revision, answer } => {

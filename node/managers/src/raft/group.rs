@@ -6,6 +6,7 @@
 
 use super::admission::{Exclusion, Participation};
 use super::bootstrap::{bootstrap, found_group};
+use super::compaction::limit_log_bytes;
 use super::control::WeakClusterControl;
 use super::folder::{self, Opened};
 use super::heartbeat::send_heartbeats;
@@ -135,7 +136,8 @@ impl Group {
         let limit = config.raft.election_timeout_max;
         let links = Links::new(identity.clone(), config.connector.clone(), limit);
         let tail = log.last_index();
-        let machine = StateMachine::new(snapshots);
+        let sizes = log.sizes();
+        let machine = StateMachine::new(snapshots.clone());
         let view = machine.view();
         identity.admission().look_at(view.clone());
         let raft = Raft::new(config.id, raft_config, links.clone(), log, machine)
@@ -172,6 +174,7 @@ impl Group {
         tokio::spawn(bootstrap(group.clone()));
         tokio::spawn(repair_membership(group.clone()));
         tokio::spawn(send_heartbeats(group.clone()));
+        tokio::spawn(limit_log_bytes(group.clone(), sizes, snapshots));
         tokio::spawn(group.clone().watch_round_trips());
         Ok(group)
     }

@@ -19,7 +19,7 @@ use understudy_proto::v1::ForwardRequest;
 use understudy_proto::v1::forward_request::Kind;
 use understudy_proto::{CopyId, NodeId, Revision, ShardId};
 use understudy_protocol::control::message::ExitReport;
-use understudy_protocol::control::{FailoverProgress, Lags, MembersKnow};
+use understudy_protocol::control::{Degradation, FailoverProgress, Lags, MembersKnow};
 use understudy_protocol::tables::{Answer, Envelope, Refusal};
 
 /// A change of the managers.
@@ -56,6 +56,8 @@ pub enum LeaderRequest {
     Behind { revision: Revision },
     /// Which managers lack that entry of the log, or do not hear the leader. An earlier version does not know it.
     Lacking { index: u64 },
+    /// Which copies are degraded. An earlier version does not know it.
+    Degradations,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,6 +77,7 @@ pub enum LeaderResponse {
     /// A sentence each.
     Certificates(Vec<String>),
     Behind(Vec<NodeId>),
+    Degradations(Vec<Degradation>),
 }
 
 /// How far another manager is from the leader.

@@ -6,6 +6,7 @@
 //! error and never a shorter log.
 
 use super::codec;
+use super::compaction::EntrySizes;
 use super::flush::{Durable, Flusher, Waiter};
 use super::types::{Entry, LogId, TypeConfig, Vote};
 use futures::{Stream, StreamExt, stream};
@@ -50,6 +51,8 @@ struct Shared {
     db: Arc<DB>,
     durable: Arc<Durable>,
     ends: Mutex<Ends>,
+    /// Changed under the lock of `ends`.
+    sizes: EntrySizes,
     #[cfg(test)]
     fails: std::sync::atomic::AtomicBool,
     _closed: Closed,
@@ -82,13 +85,15 @@ impl Log {
         let sequence = db.latest_sequence_number();
         let reached = logs.opened(sequence).map_err(unfit)?;
         let durable = Arc::new(Durable::new(reached, sequence));
-        let ends = find_ends(&db)?;
+        let sizes = EntrySizes::default();
+        let ends = find_ends(&db, &sizes)?;
         let (closed, until_closed) = oneshot::channel();
         let shared = Shared {
             flusher: Flusher::start(db.clone(), durable.clone())?,
             db,
             durable,
             ends: Mutex::new(ends),
+            sizes,
             #[cfg(test)]
             fails: Default::default(),
             _closed: Closed(Some(closed)),
@@ -102,6 +107,10 @@ impl Log {
     /// The index of the last entry, or of the last one that was purged.
     pub(crate) fn last_index(&self) -> Option<u64> {
         self.shared.ends.lock().last.map(|id| id.index)
+    }
+
+    pub(super) fn sizes(&self) -> EntrySizes {
+        self.shared.sizes.clone()
     }
 
     /// How long the disk takes for a sync at the moment. `None`: there were too few.
@@ -132,6 +141,7 @@ impl Log {
         let purged = codec::encode(&last)?;
         batch.put_cf(column(&self.shared.db, META), PURGED, purged);
         self.shared.db.write(batch).map_err(storage)?;
+        self.shared.sizes.truncate(0);
         *ends = Ends {
             purged: Some(last),
             last: Some(last),
@@ -200,14 +210,20 @@ impl Log {
         let mut ends = self.shared.ends.lock();
         let mut last = ends.last;
         let mut batch = self.shared.durable.batch();
+        let mut sizes = Vec::new();
         for entry in entries {
             let id = entry.log_id();
             refuse_gap(last, id)?;
-            batch.put_cf(self.log(), id.index.to_be_bytes(), codec::encode(&entry)?);
+            let value = codec::encode(&entry)?;
+            sizes.push((id.index, value.len()));
+            batch.put_cf(self.log(), id.index.to_be_bytes(), value);
             last = Some(id);
         }
         self.shared.db.write(batch).map_err(storage)?;
         ends.last = last;
+        for (index, bytes) in sizes {
+            self.shared.sizes.push(index, bytes);
+        }
         Ok(())
     }
 }
@@ -270,13 +286,15 @@ fn open_database(folder: &Path) -> io::Result<DB> {
     .map_err(storage)
 }
 
-/// Reads both ends and checks that nothing is missing between them.
-fn find_ends(db: &DB) -> io::Result<Ends> {
+/// Reads both ends and checks that nothing is missing between them. Records the size of each entry.
+fn find_ends(db: &DB, sizes: &EntrySizes) -> io::Result<Ends> {
     let purged: Option<LogId> = read_meta(db, PURGED)?;
     let mut last = purged;
     let from = purged.map_or(0, |id| id.index + 1);
     for item in entries_from(db, from) {
-        let entry: Entry = codec::decode(&item?.1)?;
+        let (index, value) = item?;
+        sizes.push(index, value.len());
+        let entry: Entry = codec::decode(&value)?;
         refuse_gap(last, entry.log_id())?;
         last = Some(entry.log_id());
     }
@@ -423,6 +441,7 @@ impl RaftLogStorage<TypeConfig> for Log {
         let mut batch = self.shared.durable.batch();
         batch.delete_range_cf(self.log(), from.to_be_bytes(), u64::MAX.to_be_bytes());
         self.shared.db.write(batch).map_err(storage)?;
+        self.shared.sizes.truncate(from);
         if ends.last.is_some_and(|last| last.index >= from) {
             ends.last = last_log_id;
         }
@@ -447,6 +466,7 @@ impl RaftLogStorage<TypeConfig> for Log {
         );
         self.shared.db.write(batch).map_err(storage)?;
         ends.purged = Some(log_id);
+        self.shared.sizes.purge(log_id.index);
         // By index: an entry of an older term may lie behind the one up to which is purged.
         if ends.last.is_none_or(|last| last.index <= log_id.index) {
             ends.last = Some(log_id);

@@ -323,7 +323,15 @@ impl Group {
         let managers = self.managers();
         let Some(manager) = managers.iter().find(|manager| manager.id == id) else {
             self.unbind(format!("{FOLDER_BINDINGS}{id}")).await?;
-            return self.unbind(format!("{MANAGER_BINDINGS}{id}")).await;
+            self.unbind(format!("{MANAGER_BINDINGS}{id}")).await?;
+            // A retry of a removal succeeds.
+            if self.view().ever().contains(&id) {
+                return Ok(());
+            }
+            let why = format!(
+                "there is no manager {id}, and there never was: `understudy cluster managers list` shows the ids"
+            );
+            return Err(Failure::no(Reason::NotFound, why));
         };
         if manager.voter && managers.iter().filter(|manager| manager.voter).count() == 1 {
             return refuse("the last manager cannot be removed".to_string());

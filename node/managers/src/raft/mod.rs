@@ -4,7 +4,7 @@
 //! see of it. Four parts:
 //!
 //! - what openraft asks for: `types`, `codec`, `log` and `flush`, `state_machine` and `snapshot`, `folder` of both, `network`
-//!   and `server`, `runtime`;
+//!   and `server`, `runtime`; `compaction` limits the log in bytes;
 //! - who is in the group: `identity`, `admission` and `bootstrap` of this manager, `acknowledged` of the others,
 //!   `membership` and its steps of all, `moved`, `outdated`, `set_back` and `lives`, `recover`;
 //! - leading: `leadership`, `heartbeat`, and `leader_call` from any manager to the one that leads; `round_trips` and `sync_time` say
@@ -15,6 +15,7 @@ mod acknowledged;
 mod admission;
 mod bootstrap;
 mod codec;
+mod compaction;
 mod control;
 mod describe;
 mod dispatch;

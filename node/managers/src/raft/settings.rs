@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use understudy_ports::connector::Connector;
+use understudy_proto::limits::{MANAGER_LOG_BYTES_MAX, MANAGER_LOG_KEPT_BYTES_MAX};
 
 /// Everything that [`super::Group::start`] needs.
 #[derive(Clone)]
@@ -40,6 +41,10 @@ pub struct RaftSettings {
     pub snapshot_every: u64,
     /// Entries kept behind a snapshot, for members that are only a little behind.
     pub log_kept: u64,
+    /// Bytes of entries after which a snapshot is made sooner, unless the last snapshot is larger.
+    pub snapshot_every_bytes: u64,
+    /// The maximum size of the entries that are kept behind a snapshot.
+    pub log_kept_bytes: u64,
 }
 
 impl Default for RaftSettings {
@@ -50,6 +55,8 @@ impl Default for RaftSettings {
             election_timeout_max: Duration::from_millis(300),
             snapshot_every: 10_000,
             log_kept: 2_000,
+            snapshot_every_bytes: MANAGER_LOG_BYTES_MAX,
+            log_kept_bytes: MANAGER_LOG_KEPT_BYTES_MAX,
         }
     }
 }

@@ -128,6 +128,13 @@ impl Snapshots {
         self.newest.lock().as_ref()?.meta.last_log_id
     }
 
+    /// The size of the kept one, or zero. `None`: a snapshot is being saved or loaded, which this does not wait for.
+    pub(super) fn bytes(&self) -> Option<u64> {
+        let newest = self.newest.try_lock()?;
+        let file = newest.as_ref().and_then(|kept| kept.path.metadata().ok());
+        Some(file.map_or(0, |file| file.len()))
+    }
+
     /// How many managers vote by the kept one.
     pub(super) fn voters(&self) -> Option<usize> {
         let newest = self.newest.lock();

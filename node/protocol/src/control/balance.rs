@@ -115,7 +115,7 @@ impl Leader {
         // A hand-over that just failed would fail again, and holds writes while it is tried.
         let mut shards = self.shards.all().map(|(_, shard)| shard);
         let ill = shards.any(|s| s.no_hand_over_before.is_some() || s.short_since.is_some());
-        !ill && turn.tables.nodes().all(well)
+        !ill && !self.health.outages.any() && turn.tables.nodes().all(well)
     }
 
     /// Whether anything is under way, of this or of anybody else.

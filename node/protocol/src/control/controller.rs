@@ -4,6 +4,7 @@
 //! when it steps down. Inputs may come late, twice and in any order.
 
 use super::features::MembersKnow;
+use super::health::Degradation;
 use super::lag::Lags;
 use super::leader::Leader;
 use super::message::{
@@ -32,6 +33,10 @@ pub struct ControlSettings {
     pub hand_overs_max: usize,
     /// So long nothing commits in an in_sync shard though enough copies are up, and one of them takes over.
     pub standstill_max: Duration,
+    /// A link between two nodes that is silent for this long, and for two leases at least, counts as broken.
+    pub degraded_after: Duration,
+    /// A lazy primary that reaches no copy for this long, and for three leases at least, is replaced.
+    pub isolation_max: Duration,
     /// Copies that join at one node at a time, apart from first placements.
     pub joins_max: usize,
     /// How long a first placement waits for more nodes when there are too few.
@@ -74,6 +79,8 @@ impl Default for ControlSettings {
             hand_over_limit: ms(1_000),
             hand_overs_max: 256,
             standstill_max: ms(5_000),
+            degraded_after: ms(2_000),
+            isolation_max: ms(5_000),
             joins_max: 16,
             placement_patience: ms(1_000),
             clock_interval: ms(1_000),
@@ -209,6 +216,16 @@ impl Controller {
             Role::Following { .. } => None,
             Role::Leading(leader) => Some(leader.lags(tables)),
         }
+    }
+
+    /// The copies to which replication makes no progress although their nodes are up. `None`: this manager does not lead.
+    pub fn degradations(&self, now: Instant, tables: &Tables) -> Option<Vec<Degradation>> {
+        let Role::Leading(leader) = &self.role else {
+            return None;
+        };
+        let mut nothing = Vec::new();
+        let turn = Turn::new(now, tables, &self.settings, &mut nothing);
+        Some(leader.degradations(&turn))
     }
 
     /// What the members know. `None`: this manager does not lead.

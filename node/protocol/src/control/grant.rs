@@ -77,6 +77,7 @@ impl Leader {
             full_report_wanted: full,
             tables_revision: turn.tables.revision(),
             registration_floor_ms: turn.tables.registration_floor_ms(),
+            broken_links: self.health.outages.of(process.node),
             store_lost: turn.tables.is_lost(process.copy()),
             deletable: self
                 .nodes

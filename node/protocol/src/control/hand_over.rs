@@ -50,6 +50,7 @@ impl Leader {
     pub(super) fn may_take_over(&self, turn: &Turn, shard: ShardId, copy: CopyId) -> bool {
         let row = turn.tables.shard(shard);
         row.is_some_and(|row| row.is_secondary(copy) && row.candidates().any(|c| c == copy))
+            && row.is_some_and(|row| self.broken_link(row, copy).is_none())
             && self.is_sound(shard, copy)
             && self.is_usable(turn, copy.node)
             && turn.tables.process_of(copy).is_some()

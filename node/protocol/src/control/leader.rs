@@ -5,6 +5,7 @@
 use super::balance::Balance;
 use super::clock::Clock;
 use super::controller::{ControlSettings, Input};
+use super::health::Health;
 use super::near_writers::NearWriters;
 use super::nodes::Nodes;
 use super::plan::Dirty;
@@ -34,6 +35,7 @@ pub(super) struct Leader {
     lease_seen: Option<(Revision, Instant)>,
     pub(super) balance: Balance,
     pub(super) near_writers: NearWriters,
+    pub(super) health: Health,
     /// As they said last; `None`: no answer.
     pub(super) managers_know: BTreeMap<NodeId, Option<FeatureLevel>>,
 }
@@ -54,6 +56,7 @@ impl Leader {
             lease_seen: None,
             balance: Balance::default(),
             near_writers: NearWriters::default(),
+            health: Health::default(),
             managers_know: BTreeMap::new(),
         }
     }
@@ -160,6 +163,7 @@ impl Leader {
             self.drive_failover(turn, shard);
         }
         self.drive_hand_overs(turn);
+        self.check_health(turn);
         self.end_standstills(turn);
         self.ask_agents(turn);
         self.look_again(turn);

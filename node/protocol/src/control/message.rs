@@ -7,6 +7,7 @@ use crate::shard::effect::SealedCopy;
 use crate::time::Duration;
 use crate::writers::WriterShares;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use std::collections::BTreeSet;
 use understudy_proto::ids::{
     ClientId, CopyId, Epoch, Incarnation, LogPosition, NodeId, ProcessId, Revision, ShardId,
 };
@@ -25,6 +26,8 @@ pub const WRITERS_PER_HEARTBEAT_MAX: usize = 64;
 pub const SHARDS_PER_REQUEST_MAX: usize = 1_024;
 /// Shards in one heartbeat answer whose copies may be deleted.
 pub const DELETABLE_PER_ANSWER_MAX: usize = 1_024;
+/// Broken links in one heartbeat answer.
+pub const BROKEN_LINKS_PER_ANSWER_MAX: usize = 16;
 
 /// Bytes of a message: MessagePack with named fields.
 pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
@@ -96,6 +99,38 @@ pub struct CopyReport {
     /// It could not go on with its contents: a full copy has to take their place.
     #[serde(default)]
     pub damaged: bool,
+    /// Rises while the copy stores a full copy or a delta, or undoes records: then it makes progress although `last` does not rise.
+    /// Zero at other times.
+    #[serde(default)]
+    pub transfer_batches: u64,
+}
+
+impl CopyReport {
+    /// Whether the two reports differ at most in how far the copy has come.
+    pub fn differs_only_in_progress(&self, other: &CopyReport) -> bool {
+        let moved = CopyReport {
+            last: other.last,
+            transfer_batches: other.transfer_batches,
+            ..*self
+        };
+        moved == *other
+    }
+}
+
+/// One direction between two nodes: the stream that `from` opens to the internal port of `to`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Link {
+    pub from: NodeId,
+    pub to: NodeId,
+}
+
+/// The replication traffic that a node has received within the last lease.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LinkReport {
+    /// The nodes from which any bytes have arrived.
+    pub heard: BTreeSet<NodeId>,
+    /// Those of `heard` from which no complete message has arrived: a large one is in transit.
+    pub partial: BTreeSet<NodeId>,
 }
 
 /// What a primary asks of the manager. Sent again until the row shows it.
@@ -227,6 +262,9 @@ pub struct HeartbeatRequest {
     /// Of the tables by which the process goes.
     #[serde(default)]
     pub follows: Revision,
+    /// Sent twice in a lease, and never by earlier versions.
+    #[serde(default)]
+    pub links: Option<LinkReport>,
 }
 
 /// For which claims an answer is a lease.
@@ -276,6 +314,9 @@ pub struct AcceptedHeartbeat {
     /// Up to which client ids cannot be registered any more, at that revision of the tables.
     #[serde(default)]
     pub registration_floor_ms: u64,
+    /// The broken links from and to the node.
+    #[serde(default)]
+    pub broken_links: Vec<Link>,
 }
 
 /// Why a heartbeat has no effect.

@@ -9,6 +9,8 @@
 //! - `latch` begins failovers, `failover` knows which copies were asked, `promotion` promotes one. `hand_over` is a clean
 //!   change of primary, `standstill` one without the old primary's help, `describe` what a person is shown before a forced one.
 //!   `leaving` is how a node stops.
+//! - `health` finds degraded copies from what nodes receive (`arrivals`), `outages` remembers broken links, and `isolation` replaces a
+//!   primary that reaches no copy.
 //! - `plan` finds what a shard needs next, `placement` where copies go. `balance` and `near_writers` move what could be
 //!   elsewhere, and `damaged_store` says when a damaged store may go.
 //! - `agents` has processes restarted, `clock` is the tables' time, `features` raises the cluster's feature level,
@@ -18,6 +20,7 @@
 //! - `mistakes` are built in on purpose.
 
 mod agents;
+mod arrivals;
 mod balance;
 mod behind;
 mod clock;
@@ -28,6 +31,8 @@ mod failover;
 mod features;
 mod grant;
 mod hand_over;
+mod health;
+mod isolation;
 mod lag;
 mod latch;
 mod leader;
@@ -39,6 +44,7 @@ mod mistakes;
 mod near_writers;
 mod node;
 mod nodes;
+mod outages;
 mod placement;
 mod plan;
 mod process_status;
@@ -48,8 +54,10 @@ mod shards;
 mod standstill;
 mod turn;
 
+pub use arrivals::Arrival;
 pub use controller::{Action, ControlSettings, Controller, Input, Warning};
 pub use features::MembersKnow;
+pub use health::{Degradation, DegradationCause};
 pub use lag::Lags;
 pub use lease::LeaseHolder;
 pub use message::{Awaited, FailoverProgress};

@@ -3,11 +3,12 @@
 //! Answers that were overtaken or repeated have no effect. What a leader did not acknowledge is sent again; a new
 //! leader is told everything anew.
 
+use super::arrivals::{Arrival, Arrivals};
 use super::lease::LeaseHolder;
 use super::message::{
     ASKS_PER_HEARTBEAT_MAX, AcceptedHeartbeat, Ask, CLIENTS_PER_HEARTBEAT_MAX, Claim, Condition,
-    CopyReport, HeartbeatAnswer, HeartbeatOutcome, HeartbeatRefusal, HeartbeatRequest,
-    REPORTS_PER_HEARTBEAT_MAX, WRITERS_PER_HEARTBEAT_MAX,
+    CopyReport, HeartbeatAnswer, HeartbeatOutcome, HeartbeatRefusal, HeartbeatRequest, Link,
+    LinkReport, REPORTS_PER_HEARTBEAT_MAX, WRITERS_PER_HEARTBEAT_MAX,
 };
 use crate::features::FeatureLevel;
 use crate::time::{Duration, Instant};
@@ -113,6 +114,10 @@ pub struct NodeControl {
     writers_cursor: ShardId,
     /// Of the tables by which the process goes.
     follows: Revision,
+    /// `None`: the driver records no arrivals, so no link reports are sent.
+    arrivals: Option<Arrivals>,
+    /// As the leader last reported them.
+    broken_links: Vec<Link>,
 }
 
 /// Longer than a leader waits before it writes who was active.
@@ -157,7 +162,27 @@ impl NodeControl {
             writers: BTreeMap::new(),
             writers_cursor: ShardId(0),
             follows: Revision::ZERO,
+            arrivals: None,
+            broken_links: Vec::new(),
         }
+    }
+
+    /// Heartbeats carry link reports. The driver has to call [`NodeControl::received`].
+    pub fn with_link_reports(mut self) -> NodeControl {
+        self.arrivals = Some(Arrivals::default());
+        self
+    }
+
+    /// Replication traffic from another node has arrived.
+    pub fn received(&mut self, from: NodeId, arrival: Arrival, now: Instant) {
+        if let Some(arrivals) = &mut self.arrivals {
+            arrivals.record(from, arrival, now);
+        }
+    }
+
+    /// The links from and to this node that the leader considers broken.
+    pub fn broken_links(&self) -> &[Link] {
+        &self.broken_links
     }
 
     /// Between two heartbeats, of nodes to managers and of primaries to copies.
@@ -276,11 +301,7 @@ impl NodeControl {
     pub fn report(&mut self, report: CopyReport) {
         let old = self.reports.get(&report.shard);
         let position_only = old.is_some_and(|o| {
-            let moved = CopyReport {
-                last: report.last,
-                ..o.report
-            };
-            moved == report && (o.acknowledged || o.position_only)
+            o.report.differs_only_in_progress(&report) && (o.acknowledged || o.position_only)
         });
         if old.is_some_and(|o| o.report == report) {
             return;
@@ -382,6 +403,7 @@ impl NodeControl {
             writers: self.due_writers(now),
             knows: self.knows,
             follows: self.follows,
+            links: self.due_links(now),
         };
         let sent = SentHeartbeat {
             at: now,
@@ -424,6 +446,10 @@ impl NodeControl {
         let reports = reports.filter_map(|shard| self.reports.get(shard));
         let due = reports.filter(|r| positions_too || !r.position_only);
         due.take(REPORTS_PER_HEARTBEAT_MAX).collect()
+    }
+
+    fn due_links(&mut self, now: Instant) -> Option<LinkReport> {
+        self.arrivals.as_mut()?.report(self.lease?, now)
     }
 
     /// What managers cannot do yet may be asked for as long as one likes, and keeps nothing else from its turn.
@@ -552,6 +578,7 @@ impl NodeControl {
         self.silent_since = None;
         self.interval = taken.heartbeat_interval;
         self.lease = Some(taken.lease);
+        self.broken_links = taken.broken_links;
         self.leases
             .grant(sequence, sent.at, taken.lease, &taken.grants);
         self.note_told(now, sent.active, taken.term != self.term);

@@ -65,6 +65,7 @@ impl Leader {
             let in_site = |n: &NodeRow| chosen.iter().filter(|c| c.site == n.site).count();
             let (best, _) = usable.iter().enumerate().min_by_key(|(_, n)| {
                 (
+                    self.health.outages.is_suspect(n.id),
                     in_site(n),
                     settings.site_rank(&n.site),
                     self.fullness(n),
@@ -75,7 +76,8 @@ impl Leader {
         }
         let primary = chosen.iter().min_by_key(|n| {
             let rank = settings.site_rank(&n.site);
-            (rank, self.load(turn.tables, n.id, 0), n.id)
+            let is_suspect = self.health.outages.is_suspect(n.id);
+            (is_suspect, rank, self.load(turn.tables, n.id, 0), n.id)
         })?;
         let primary: ProcessId = primary.process();
         let copies = chosen.iter().map(|n| n.copy());
@@ -107,7 +109,9 @@ impl Leader {
         let usable = self.usable(turn, settings).into_iter().filter(free);
         let best = usable.min_by_key(|n| {
             let rank = settings.site_rank(&n.site);
-            (in_site(n), rank, self.fullness(n), n.id)
+            let is_unreachable =
+                self.broken_link(row, n.copy()).is_some() || self.health.outages.is_suspect(n.id);
+            (is_unreachable, in_site(n), rank, self.fullness(n), n.id)
         })?;
         Some(best.copy())
     }

@@ -13,6 +13,9 @@ use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 use understudy_proto::ids::{CopyId, Epoch, NodeId, ProcessId, ShardId};
 
+/// With this many unreachable replacements a shard gets no further one: the fault is probably at its primary.
+const UNREACHABLE_JOINS_MAX: usize = 3;
+
 /// Shards to be looked at.
 #[derive(Debug, Default)]
 pub(super) struct Dirty {
@@ -246,13 +249,20 @@ impl Leader {
         let wanted = turn.tables.namespace(row.namespace)?.settings.copies as usize;
         let counts = |c: &CopyId| {
             let copy_state = self.copy_state(turn, row, *c);
-            !row.leaving.contains(c) && matches!(copy_state, CopyState::Here | CopyState::Away)
+            !row.leaving.contains(c)
+                && matches!(copy_state, CopyState::Here | CopyState::Away)
+                && !self.is_to_be_replaced(shard, row, *c)
         };
         if row.copies().filter(counts).count() >= wanted {
             self.shards.change(shard, |it| it.short_since = None);
             return None;
         }
         self.note_short(shard, turn.now);
+        let joins = row.joining.difference(&row.leaving);
+        let unreachable = joins.filter(|copy| self.broken_link(row, **copy).is_some());
+        if unreachable.count() >= UNREACHABLE_JOINS_MAX {
+            return None;
+        }
         let copy = self.place_for_one_more(turn, row);
         let copy = copy.or_else(|| self.one_that_may_stay(turn, row))?;
         let leaving = false;
@@ -269,7 +279,11 @@ impl Leader {
     /// Takes away what is too much, once enough full copies are here.
     fn shed(&self, turn: &Turn, shard: ShardId, row: &ShardRow) -> Option<RowOp> {
         let wanted = turn.tables.namespace(row.namespace)?.settings.copies as usize;
-        let copy_state = |c: CopyId| self.copy_state(turn, row, c);
+        // A copy that the primary does not reach takes no other copy's place, and is the first to go.
+        let copy_state = |c: CopyId| match self.copy_state(turn, row, c) {
+            CopyState::Here if self.broken_link(row, c).is_some() => CopyState::Unwanted,
+            state => state,
+        };
         let joins = || row.joining.difference(&row.leaving).copied();
         let free = |c: &CopyId| copy_state(*c) == CopyState::Gone && !row.is_bound(*c);
         if let Some(copy) = joins().find(free) {

@@ -1,6 +1,8 @@
 //! A node's newest process as this leader heard it: what it says of itself and its copies, and which of them it may delete.
 
-use super::message::{Condition, CopyReport, DELETABLE_PER_ANSWER_MAX, HeartbeatRequest};
+use super::message::{
+    Condition, CopyReport, DELETABLE_PER_ANSWER_MAX, HeartbeatRequest, LinkReport,
+};
 use crate::features::FeatureLevel;
 use crate::time::Instant;
 use std::collections::BTreeMap;
@@ -16,6 +18,8 @@ pub(super) struct ProcessStatus {
     knows: FeatureLevel,
     follows: Revision,
     store_failed: Option<Instant>,
+    /// The latest link report, and when it came.
+    links: Option<(LinkReport, Instant)>,
     reports: BTreeMap<ShardId, CopyReport>,
     /// Of the copies that it reported those that it may delete, with the revision of the tables that says so.
     deletable: BTreeMap<ShardId, Revision>,
@@ -32,6 +36,7 @@ impl ProcessStatus {
             knows: heartbeat.knows,
             follows: heartbeat.follows,
             store_failed: (heartbeat.condition == Condition::StoreFailed).then_some(now),
+            links: heartbeat.links.clone().map(|links| (links, now)),
             reports: BTreeMap::new(),
             deletable: BTreeMap::new(),
         }
@@ -39,9 +44,10 @@ impl ProcessStatus {
 
     /// A later heartbeat of the same process. A store that failed stays so.
     pub(super) fn update(&mut self, heartbeat: &HeartbeatRequest, now: Instant) {
-        let next = ProcessStatus::new(heartbeat, now);
+        let mut next = ProcessStatus::new(heartbeat, now);
         *self = ProcessStatus {
             store_failed: self.store_failed.or(next.store_failed),
+            links: next.links.take().or(self.links.take()),
             reports: std::mem::take(&mut self.reports),
             deletable: std::mem::take(&mut self.deletable),
             ..next
@@ -80,6 +86,10 @@ impl ProcessStatus {
         self.wall_ms + now.since(self.at).as_millis()
     }
 
+    pub(super) fn links(&self) -> Option<(&LinkReport, Instant)> {
+        self.links.as_ref().map(|(report, at)| (report, *at))
+    }
+
     pub(super) fn report(&self, shard: ShardId) -> Option<&CopyReport> {
         self.reports.get(&shard)
     }
@@ -98,8 +108,7 @@ impl ProcessStatus {
                 self.reports.remove(&shard)
             }
         };
-        let last = report.last;
-        old.map(|old| CopyReport { last, ..old }) != Some(report)
+        !old.is_some_and(|old| old.differs_only_in_progress(&report))
     }
 
     /// Whether it may delete its copy, as the tables of that revision say.

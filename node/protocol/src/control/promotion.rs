@@ -2,8 +2,8 @@
 //!
 //! What it still waits for is one list, which people are shown and by which the leader goes.
 //!
-//! Of copies with equally long logs the leader prefers, in this order: a sound copy, the target of a hand-over, a node that is not being
-//! drained, the preferred site, and the node with the fewest primaries for its capacity.
+//! Of copies with equally long logs the leader prefers, in this order: a sound copy, the target of a hand-over, a node without broken
+//! links, a node that is not being drained, the preferred site, and the node with the fewest primaries for its capacity.
 
 use super::failover::{Failover, PromiseAnswer};
 use super::leader::Leader;
@@ -51,6 +51,7 @@ impl Leader {
     }
 
     pub(super) fn on_seal_answer(&mut self, turn: &mut Turn, answer: SealAnswer) {
+        self.health.probes.on_response(answer.from.node, turn.now);
         for (seal, outcome) in answer.seals {
             self.on_seal(turn, answer.from, seal, outcome);
         }
@@ -247,6 +248,7 @@ impl Leader {
             (
                 self.is_sound(shard, copy),
                 failover.preferred() == Some(copy),
+                !self.health.outages.is_suspect(copy.node),
                 !self.is_emptying(turn.tables, copy.node),
                 Reverse(namespace.settings.site_rank(site)),
                 Reverse(self.load(turn.tables, copy.node, was_here)),

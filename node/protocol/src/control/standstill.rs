@@ -8,6 +8,8 @@
 //! If a sound candidate stays out of the set, the primary does not reach it. Then copies that are damaged or still join count as well,
 //! for another primary would complete them. Else they do not: this one may be at it, and a failover would begin their full copies anew.
 //!
+//! The leader also waits while a secondary catches up over a slow link. That ends, because the primary logs no new writes meanwhile.
+//!
 //! Nobody can tell from here whether the others reach each other. So the wait doubles with each attempt. Where a copy has to be
 //! completed first it doubles for much longer: two candidates that do not reach each other take turns, and one turn has to last a full copy.
 
@@ -80,6 +82,9 @@ impl Leader {
             let Some(row) = turn.tables.shard(shard) else {
                 continue;
             };
+            if self.is_catching_up(turn, shard, row, wait) {
+                continue;
+            }
             let primary = row.primary.map(ProcessId::copy);
             let Some(primary) =
                 primary.filter(|it| self.others_would_commit(turn, shard, row, *it))

@@ -105,6 +105,15 @@ impl Replica {
         self.local.is_damaged()
     }
 
+    /// The number of the last durable batch while the copy stages a full copy or a delta, or undoes records. Otherwise zero.
+    pub fn transfer_batches(&self) -> u64 {
+        let undoes = matches!(&self.role, Role::Secondary(secondary) if secondary.is_undoing());
+        match undoes || self.local.is_staging() {
+            true => self.local.persisted(),
+            false => 0,
+        }
+    }
+
     /// Whether it is to be opened again: it was left alone for long enough, and nothing of it is on its way to the disk.
     pub fn may_open_again(&self, now: Instant) -> bool {
         self.local.may_open_again(now)

@@ -10,11 +10,7 @@ use super::settings::ClusterSettings;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use understudy_proto::ids::{ClientId, NamespaceId, Revision, ShardId};
-
-/// Changes that are kept; beyond it the oldest go and a watcher that still needs them is told `Compacted`.
-pub const CHANGES_KEPT: usize = 16_384;
-/// Their bytes, about; the same holds beyond it.
-pub const CHANGES_BYTES_KEPT: usize = 32 * 1024 * 1024;
+use understudy_proto::limits::{TABLE_CHANGES_BYTES_MAX, TABLE_CHANGES_MAX};
 
 /// One change. All changes of one command bear the same revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,65 +42,57 @@ pub struct Compacted {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredChangeLog")]
 pub(super) struct ChangeLog {
     /// Revisions are not falling.
     ring: VecDeque<TableChange>,
     /// At this revision and before it something is missing.
     missing_through: Revision,
-    /// Of all that is in the ring. Zero while members of earlier versions count changes only.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    /// The size of all changes in the ring. It is not stored, because other versions measure changes differently. They compute their
+    /// own sum if a snapshot has none.
+    #[serde(skip_serializing)]
     bytes: usize,
 }
 
-fn is_zero(bytes: &usize) -> bool {
-    *bytes == 0
+#[derive(Deserialize)]
+struct StoredChangeLog {
+    ring: VecDeque<TableChange>,
+    missing_through: Revision,
+}
+
+impl From<StoredChangeLog> for ChangeLog {
+    fn from(stored: StoredChangeLog) -> ChangeLog {
+        ChangeLog {
+            bytes: stored.ring.iter().map(TableChange::bytes).sum(),
+            ring: stored.ring,
+            missing_through: stored.missing_through,
+        }
+    }
 }
 
 impl TableChange {
-    /// About what it takes: what has no bound of its own is counted.
+    /// The approximate size in memory. The encoding covers every string and list, also those of future variants.
     fn bytes(&self) -> usize {
-        let texts = |texts: &[String]| texts.iter().map(|text| text.len() + 24).sum::<usize>();
-        size_of::<TableChange>()
-            + match &self.what {
-                Changed::Node(node) => {
-                    let labels = node.labels.iter();
-                    labels
-                        .map(|(key, value)| key.len() + value.len() + 48)
-                        .sum()
-                }
-                Changed::Namespace(namespace) => texts(&namespace.settings.sites),
-                Changed::Shard(_, row) => {
-                    let cuts = row.open_cuts.iter().map(|cut| 64 + 32 * cut.stores.len());
-                    32 * (3 * row.copies().count()) + cuts.sum::<usize>()
-                }
-                Changed::Bound(name, binding) => name.len() + texts(&binding.endpoints),
-                Changed::Access(_) => 512,
-                Changed::Settings(_)
-                | Changed::NamespaceDeleted(_)
-                | Changed::ShardDeleted(_)
-                | Changed::Session(..)
-                | Changed::Unbound(_) => 0,
-            }
+        let encoded = rmp_serde::to_vec(self).expect("a change holds nothing MessagePack cannot");
+        size_of::<TableChange>() + encoded.len()
     }
 }
 
 impl ChangeLog {
-    /// `weighs`: bytes count, too.
-    pub(super) fn extend(&mut self, changes: &[TableChange], weighs: bool) {
-        if weighs && self.bytes == 0 {
-            self.bytes = self.ring.iter().map(TableChange::bytes).sum();
-        }
+    /// Drops the oldest changes beyond the limits, at every feature level. Managers of other versions may keep more of them. That is
+    /// safe, because no command reads the ring. Watchers read it, and a recovery does to recognise tables that were rolled back.
+    pub(super) fn extend(&mut self, changes: &[TableChange]) {
         for change in changes {
             let newest = self.ring.back().map_or(Revision::ZERO, |c| c.revision);
             assert!(newest <= change.revision, "revision {newest} goes back");
             self.ring.push_back(change.clone());
-            self.bytes += if weighs { change.bytes() } else { 0 };
+            self.bytes += change.bytes();
         }
-        while (self.ring.len() > CHANGES_KEPT || self.bytes > CHANGES_BYTES_KEPT)
+        while (self.ring.len() > TABLE_CHANGES_MAX || self.bytes > TABLE_CHANGES_BYTES_MAX)
             && let Some(oldest) = self.ring.pop_front()
         {
             self.missing_through = oldest.revision;
-            self.bytes -= if weighs { oldest.bytes() } else { 0 };
+            self.bytes -= oldest.bytes();
         }
     }
 
@@ -144,10 +132,10 @@ mod tests {
     #[test]
     fn a_watch_has_no_hole_or_says_so() {
         let mut log = ChangeLog::default();
-        let all: Vec<TableChange> = (1..=CHANGES_KEPT as u64 + 3).map(change).collect();
-        log.extend(&all[..10], false);
+        let all: Vec<TableChange> = (1..=TABLE_CHANGES_MAX as u64 + 3).map(change).collect();
+        log.extend(&all[..10]);
         assert_eq!(log.after(Revision::ZERO).unwrap().count(), 10);
-        log.extend(&all[10..], false);
+        log.extend(&all[10..]);
         let first = Revision(4);
         assert_eq!(
             log.after(Revision(2)).err(),
@@ -160,18 +148,18 @@ mod tests {
             .map(|c| c.revision.0)
             .collect();
         assert_eq!(rest.first(), Some(&4));
-        assert_eq!(rest.len(), CHANGES_KEPT);
+        assert_eq!(rest.len(), TABLE_CHANGES_MAX);
         assert_eq!(log.after(Revision(1 << 40)).unwrap().count(), 0);
     }
 
     #[test]
     fn a_revision_that_lost_a_part_is_not_streamed() {
         let mut log = ChangeLog::default();
-        log.extend(&[change(1), change(1)], false);
-        let rest: Vec<TableChange> = (0..CHANGES_KEPT as u64 - 1)
+        log.extend(&[change(1), change(1)]);
+        let rest: Vec<TableChange> = (0..TABLE_CHANGES_MAX as u64 - 1)
             .map(|i| change(2 + i))
             .collect();
-        log.extend(&rest, false);
+        log.extend(&rest);
         assert!(log.after(Revision::ZERO).is_err());
         assert!(log.after(Revision(1)).is_ok());
     }
@@ -185,16 +173,19 @@ mod tests {
             expires_ms: None,
         };
         let mut log = ChangeLog::default();
-        log.extend(&[change(1)], false);
+        log.extend(&[change(1)]);
         for revision in 2..=2_000 {
             let what = Changed::Bound("n".to_string(), binding.clone());
             let revision = Revision(revision);
-            log.extend(&[TableChange { revision, what }], true);
+            log.extend(&[TableChange { revision, what }]);
         }
         let kept = log.ring.len();
-        assert!((400..520).contains(&kept), "{kept}");
+        assert!((100..128).contains(&kept), "{kept}");
         let sum: usize = log.ring.iter().map(TableChange::bytes).sum();
         assert_eq!(log.bytes, sum);
+        let stored = rmp_serde::to_vec_named(&log).unwrap();
+        assert!(stored.len() <= TABLE_CHANGES_BYTES_MAX);
+        assert_eq!(rmp_serde::from_slice::<ChangeLog>(&stored).unwrap(), log);
         assert!(log.after(Revision(2_000 - kept as u64)).is_ok());
         assert!(log.after(Revision(1_999 - kept as u64)).is_err());
     }

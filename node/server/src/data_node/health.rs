@@ -1,4 +1,4 @@
-//! Whether this node can do its work: its disk, its threads and its leases, and whether a manager leads.
+//! Whether this node can do its work: its disk, its threads, its leases and its links, and whether a manager leads.
 //!
 //! It looks all the time, and sets conditions at the admin port. It says nothing of what heals within a failover, nor of what
 //! only one look sees: then this process, or the whole machine, stood still.
@@ -10,7 +10,7 @@ use std::time::Duration;
 use understudy_ports::admin::{Admin, DISK_FULL};
 use understudy_ports::clock;
 use understudy_proto::failure::Reason;
-use understudy_protocol::control::message::Claim;
+use understudy_protocol::control::message::{Claim, Link};
 use understudy_protocol::shard::ReadLevel;
 use understudy_protocol::time::{Duration as Length, Instant};
 use understudy_store::storage::State;
@@ -29,6 +29,7 @@ const TELL_LIMIT: Duration = Duration::from_millis(500);
 const DISK: &str = "disk";
 const MANAGERS: &str = "managers";
 const LEASES: &str = "leases";
+const REPLICATION: &str = "replication";
 
 pub(super) async fn run(node: Arc<Node>, admin: Admin) {
     let began = clock::now();
@@ -38,6 +39,7 @@ pub(super) async fn run(node: Arc<Node>, admin: Admin) {
         tokio::time::sleep(LOOK).await;
         look_at_disk(&node, &admin, began, &mut hangs);
         look_at_managers(&node, &admin, began, &mut unled);
+        look_at_links(&node, &admin);
         let without = without_lease(&node).await;
         let lasts = unleased.lasts(without.is_some(), clock::now(), patience(&node));
         match without {
@@ -142,6 +144,27 @@ fn look_at_managers(node: &Node, admin: &Admin, began: Instant, unled: &mut Debo
     } else if !silent {
         admin.clear(MANAGERS);
     }
+}
+
+/// The leader finds broken links, because that takes the observations of both ends.
+fn look_at_links(node: &Node, admin: &Admin) {
+    let links = node.control().broken_links().to_vec();
+    if links.is_empty() {
+        admin.clear(REPLICATION);
+        return;
+    }
+    let directory = node.directory.read();
+    let describe = |link: &Link| {
+        let address = directory.internal_address(link.to).unwrap_or_default();
+        format!("from node {} to node {} at {address}", link.from, link.to)
+    };
+    let links: Vec<String> = links.iter().map(describe).collect();
+    drop(directory);
+    let why = format!(
+        "copies are degraded, because no replication traffic arrives {}: check the network and advertise.internal",
+        links.join(", ")
+    );
+    admin.set_warning(REPLICATION, why);
 }
 
 /// What this process is the primary of and cannot serve.

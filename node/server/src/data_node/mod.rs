@@ -3,6 +3,7 @@
 //! `run` is the life of the process in order. The tasks beside it: `heartbeat` keeps the leases, `follow_tables` follows the
 //! tables, the [data threads](crate::data_threads) do the work. What they and the `services` share is the [`node::Node`].
 
+mod arrivals;
 mod damage;
 mod etcd;
 mod follow_tables;
@@ -259,7 +260,7 @@ fn start(
     let me = registered.process;
     let interval = Length::from_millis(config.heartbeat_interval_ms);
     let ids = managers.news().unwrap_or_else(|| managers.ids());
-    let mut control = NodeControl::new(me, ids, interval);
+    let mut control = NodeControl::new(me, ids, interval).with_link_reports();
     control.set_condition(condition(&holder.database));
     let control = Arc::new(Mutex::new(control));
     let urgent = Arc::new(Notify::new());
@@ -557,8 +558,8 @@ fn internal_routes(node: &Arc<Node>) -> Routes {
         .max_encoding_message_size(limit);
     let peer =
         PeerService::new(ReplicationServer::new(node.clone())).max_decoding_message_size(limit);
-    Routes::new(replication)
-        .add_service(peer)
+    Routes::new(arrivals::Metered::new(replication, node.clone()))
+        .add_service(arrivals::Metered::new(peer, node.clone()))
         .add_service(replica)
         .add_service(InventoryService::new(inventory))
 }

@@ -377,6 +377,8 @@ async fn the_cluster_is_shown_and_run() {
             "shards_total",
             "shards_without_primary",
             "shards_short_of_copies",
+            "shards_degraded",
+            "degraded_links",
             "open_cuts",
             "orphans",
             "missing",
@@ -430,6 +432,7 @@ async fn the_cluster_is_shown_and_run() {
             "open_cuts",
             "without_primary",
             "short_of_copies",
+            "degraded",
             "behind",
             "writers"
         ])

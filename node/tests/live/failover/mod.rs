@@ -8,4 +8,5 @@ mod large_conflicts;
 mod orphans;
 mod process_faults;
 mod stopped;
+mod unreachable;
 mod witness;

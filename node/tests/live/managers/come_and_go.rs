@@ -69,6 +69,19 @@ async fn managers_join_at_the_right_address_and_leave_for_good() {
     let removed = ask(&["cluster", "managers", "remove", "2"]);
     assert_eq!(removed.status, 0, "{}", removed.stderr);
 
+    let again = ask(&["cluster", "managers", "remove", "2"]);
+    assert_eq!(again.status, 0, "{}", again.stderr);
+    let replace = ["cluster", "replace", "--manager=9", "--by=8@127.0.0.1:7421"];
+    for command in [&["cluster", "managers", "remove", "9"][..], &replace] {
+        let unknown = ask(command);
+        assert_ne!(unknown.status, 0, "{}", unknown.stdout);
+        assert!(
+            unknown.stderr.contains("no manager 9"),
+            "{}",
+            unknown.stderr
+        );
+    }
+
     let removed = ask(&["cluster", "managers", "remove", "3"]);
     assert_eq!(removed.status, 0, "{}", removed.stderr);
     for _ in 0..2 {

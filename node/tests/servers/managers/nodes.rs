@@ -278,5 +278,6 @@ fn take(control: &Mutex<NodeControl>, shard: ShardId, entry: &ShardRow) {
         followed: entry.epoch,
         orphans: 0,
         damaged: false,
+        transfer_batches: 0,
     });
 }

@@ -3,6 +3,7 @@
 use super::{LIMIT, bind, copy_folder};
 use crate::raft::server::dispatch;
 use crate::raft::{Group, GroupConfig, ManagerNode, RaftServer, RaftSettings};
+use openraft::async_runtime::WatchReceiver;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -426,6 +427,34 @@ async fn a_command_runs_once_whoever_is_asked_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_log_of_few_large_entries_is_compacted_by_its_bytes() {
+    let raft = RaftSettings {
+        snapshot_every_bytes: 16 * 1_024,
+        log_kept_bytes: 4 * 1_024,
+        ..RaftSettings::default()
+    };
+    let mut cluster = Cluster::start_with(1, raft).await;
+    let kept = |group: &Group| {
+        let metrics = group.raft().metrics();
+        let metrics = metrics.borrow_watched();
+        metrics.last_log_index.unwrap() - metrics.purged.map_or(0, |id| id.index)
+    };
+    // The second round counts entries that were written before a restart.
+    for round in [100, 200] {
+        for sequence in round..round + 40 {
+            let large = bind(sequence, "name", &"e".repeat(1_000));
+            let bound = cluster.group(1).propose(large, LIMIT).await;
+            bound.unwrap().unwrap();
+        }
+        until("the log is short", || kept(cluster.group(1)) < 20).await;
+        cluster.put(1, round + 50).await;
+        cluster.kill(1).await;
+        cluster.restart(1).await;
+        assert!(cluster.has(1, round + 50).await);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_is_far_behind_gets_a_snapshot() {
     let raft = RaftSettings {
         snapshot_every: 40,
@@ -503,6 +532,12 @@ async fn managers_are_added_and_removed_and_an_id_is_never_used_again() {
     assert!(!left.contains(&leader));
     let view = cluster.group(second).read(LIMIT).await.unwrap();
     assert!(view.look(|tables| tables.binding(&name).is_none()));
+    let follower = cluster.group(cluster.other_than(second));
+    follower.remove_manager(leader, LIMIT).await.unwrap();
+    for unknown in [0, 99] {
+        let refused = follower.remove_manager(unknown, LIMIT).await.unwrap_err();
+        assert_eq!(refused.reason, Reason::NotFound, "{refused}");
+    }
     let again = cluster
         .group(second)
         .add_manager(leader, cluster.node(leader), LIMIT)

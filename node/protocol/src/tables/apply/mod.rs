@@ -77,7 +77,7 @@ impl Tables {
             return list;
         }
         self.revision = revision;
-        self.changes.extend(&list, self.is_strict());
+        self.changes.extend(&list);
         for change in &list {
             match &change.what {
                 Changed::Settings(_) => self.settings.revision = revision,

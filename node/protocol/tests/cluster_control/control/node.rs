@@ -46,6 +46,7 @@ fn answer(request: &HeartbeatRequest, term: u64, grants: Grants) -> HeartbeatAns
             deletable: Vec::new(),
             store_lost: false,
             registration_floor_ms: 0,
+            broken_links: Vec::new(),
         }),
     }
 }
@@ -64,6 +65,7 @@ fn report(shard: u64, version: u64, orphans: u64) -> CopyReport {
         followed: Epoch(1),
         orphans,
         damaged: false,
+        transfer_batches: 0,
     }
 }
 

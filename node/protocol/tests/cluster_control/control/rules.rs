@@ -19,6 +19,7 @@ mod failovers;
 mod features;
 mod hand_overs;
 mod leases;
+mod links;
 mod lost_stores;
 mod near_writers;
 mod old_copies;
@@ -189,6 +190,7 @@ impl LeaderHarness {
             writers: Vec::new(),
             knows: self.knows,
             follows: Revision::ZERO,
+            links: None,
         }
     }
 
@@ -265,6 +267,7 @@ impl LeaderHarness {
             followed,
             orphans,
             damaged: false,
+            transfer_batches: 0,
         }];
         self.send(request);
         self.step(Input::TablesChanged);

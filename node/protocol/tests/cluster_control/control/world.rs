@@ -695,6 +695,7 @@ impl World {
                 followed: Epoch::ZERO,
                 orphans: 0,
                 damaged: false,
+                transfer_batches: 0,
             });
         }
     }
@@ -882,5 +883,6 @@ fn report(shard: ShardId, copy: &Copy) -> CopyReport {
         followed: copy.followed,
         orphans: copy.orphans,
         damaged: false,
+        transfer_batches: 0,
     }
 }

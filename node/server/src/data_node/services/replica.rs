@@ -3,6 +3,7 @@
 //! A call of another cluster or for another node is refused; a message that does not decode ends its stream, and the
 //! sender begins a new one.
 
+use crate::data_node::arrivals::StreamMeter;
 use crate::data_node::node::{Node, store_failure};
 use crate::peers::Joiner;
 use futures::stream::{BoxStream, try_unfold};
@@ -17,6 +18,7 @@ use understudy_proto::v1::replica_server::Replica;
 use understudy_proto::v1::replication_server::Replication;
 use understudy_proto::v1::{ControlRequest, ControlResponse, DeliverEnd, PeerBatch, PeerReceipt};
 use understudy_proto::{ClusterId, CopyId, NodeId, StoreId};
+use understudy_protocol::control::Arrival;
 use understudy_protocol::control::describe::{
     DescribeAnswer, DescribeRequest, DescribedCopy, LogEnd, beyond,
 };
@@ -39,6 +41,7 @@ struct Incoming {
     batches: Streaming<PeerBatch>,
     joiner: Joiner,
     from: Option<NodeId>,
+    meter: Option<Arc<StreamMeter>>,
 }
 
 /// The service that the managers' leader calls.
@@ -54,10 +57,11 @@ impl ReplicationServer {
 }
 
 impl Incoming {
-    fn new(node: Arc<Node>, batches: Streaming<PeerBatch>) -> Incoming {
+    fn new(node: Arc<Node>, request: Request<Streaming<PeerBatch>>) -> Incoming {
         Incoming {
             node,
-            batches,
+            meter: request.extensions().get().cloned(),
+            batches: request.into_inner(),
             joiner: Joiner::default(),
             from: None,
         }
@@ -107,6 +111,13 @@ impl Incoming {
                 }
             }
         }
+        if let Some(meter) = &self.meter {
+            let arrival = match messages.is_empty() {
+                true => Arrival::Bytes,
+                false => Arrival::Message,
+            };
+            meter.on_batch(from.node, arrival);
+        }
         // Those before it are as good as if they had come alone: the batch holds the pulses of all shards.
         self.node.host.deliver(from.node, messages);
         taken
@@ -119,7 +130,7 @@ impl Replication for ReplicationServer {
         &self,
         request: Request<Streaming<PeerBatch>>,
     ) -> Result<Response<DeliverEnd>, Status> {
-        let mut incoming = Incoming::new(self.node.clone(), request.into_inner());
+        let mut incoming = Incoming::new(self.node.clone(), request);
         while incoming.next_receipt().await?.is_some() {}
         Ok(Response::new(DeliverEnd {}))
     }
@@ -133,7 +144,7 @@ impl Peer for ReplicationServer {
         &self,
         request: Request<Streaming<PeerBatch>>,
     ) -> Result<Response<Self::SendStream>, Status> {
-        let incoming = Incoming::new(self.node.clone(), request.into_inner());
+        let incoming = Incoming::new(self.node.clone(), request);
         let receipts = try_unfold(incoming, |mut incoming| async move {
             let receipt = incoming.next_receipt().await?;
             Ok(receipt.map(|receipt| (receipt, incoming)))

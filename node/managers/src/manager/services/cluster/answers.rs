@@ -1,5 +1,6 @@
 //! How the tables look in the answers of the `Cluster` service.
 
+use crate::manager::degraded::{self, Degraded};
 use crate::manager::missing::{is_led, is_short, missing};
 use crate::raft::Manager;
 use std::collections::{BTreeMap, HashMap};
@@ -22,14 +23,16 @@ pub(super) fn manager_info(manager: Manager) -> ManagerInfo {
     }
 }
 
-pub(super) fn status(tables: &Tables, silent: &[u64]) -> StatusResponse {
+pub(super) fn status(tables: &Tables, silent: &[u64], degraded: &Degraded) -> StatusResponse {
     let nodes: Vec<&NodeRow> = tables
         .nodes()
         .filter(|node| node.state != NodeState::Removed)
         .collect();
     let shards = tables.shards();
     let led = |entry: &ShardRow| is_led(tables, entry);
-    let short = |entry: &ShardRow| is_short(tables, entry);
+    let short =
+        |(shard, entry): &(&ShardId, &ShardRow)| is_short(tables, entry, degraded.of(**shard));
+    let links = degraded.links(tables);
     StatusResponse {
         cluster_id: tables
             .cluster()
@@ -42,7 +45,7 @@ pub(super) fn status(tables: &Tables, silent: &[u64]) -> StatusResponse {
         nodes_total: nodes.len() as u32,
         shards_total: shards.len() as u64,
         shards_without_primary: shards.values().filter(|entry| !led(entry)).count() as u64,
-        shards_short_of_copies: shards.values().filter(|entry| short(entry)).count() as u64,
+        shards_short_of_copies: shards.iter().filter(short).count() as u64,
         namespaces: tables.namespaces().count() as u32,
         open_cuts: shards
             .values()
@@ -52,7 +55,10 @@ pub(super) fn status(tables: &Tables, silent: &[u64]) -> StatusResponse {
         missing: missing(tables, silent)
             .into_iter()
             .map(|missing| missing.why)
+            .chain(degraded::summary(tables, &links))
             .collect(),
+        shards_degraded: degraded.shards() as u64,
+        degraded_links: links,
         ..StatusResponse::default()
     }
 }
@@ -85,6 +91,7 @@ pub(super) fn shard_infos<'a>(
     tables: &'a Tables,
     row: &'a Namespace,
     writers: &'a BTreeMap<ShardId, BTreeMap<String, u32>>,
+    degraded: &'a Degraded,
 ) -> impl Iterator<Item = ShardInfo> + 'a {
     row.shard_ids().zip(0u32..).filter_map(|(shard, index)| {
         let entry = tables.shard(shard)?;
@@ -110,7 +117,8 @@ pub(super) fn shard_infos<'a>(
             open_cuts: entry.open_cuts.iter().map(cut).collect(),
             writers: writers.get(&shard).map(writer_sites).unwrap_or_default(),
             without_primary: !is_led(tables, entry),
-            short_of_copies: is_short(tables, entry),
+            short_of_copies: is_short(tables, entry, degraded.of(shard)),
+            degraded: degraded.of(shard).iter().map(|node| node.0).collect(),
             behind: HashMap::new(),
         })
     })

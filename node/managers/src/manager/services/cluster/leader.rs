@@ -2,6 +2,7 @@
 //!
 //! Nothing when none leads or answers in time: everything else is told all the same.
 
+use crate::manager::degraded::Degraded;
 use crate::raft::{Group, LeaderRequest, LeaderResponse};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -65,6 +66,17 @@ impl LeaderQuery<'_> {
         match self.ask(LeaderRequest::Lags, 2).await {
             Some(LeaderResponse::Lags(lags)) => Some(lags),
             _ => None,
+        }
+    }
+
+    /// The copies to which replication makes no progress.
+    pub async fn degraded(&self) -> Degraded {
+        if !self.is_worth_asking() {
+            return Degraded::default();
+        }
+        match self.ask(LeaderRequest::Degradations, 2).await {
+            Some(LeaderResponse::Degradations(found)) => Degraded::new(found),
+            _ => Degraded::default(),
         }
     }
 

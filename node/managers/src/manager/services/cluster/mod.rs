@@ -34,8 +34,8 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::cluster_server::Cluster;
 use understudy_proto::v1::*;
 use understudy_proto::{CopyId, NodeId};
-use understudy_protocol::tables::Command;
 use understudy_protocol::tables::access::Right;
+use understudy_protocol::tables::{Command, Tables};
 
 /// How long a move of a primary is waited for: many times what it takes.
 const MOVED_LIMIT: Duration = Duration::from_secs(10);
@@ -58,6 +58,22 @@ impl ClusterServer {
     /// With those that somebody follows; else it knows of what changes between two questions.
     pub fn telling(self, failovers: Failovers) -> ClusterServer {
         ClusterServer { failovers, ..self }
+    }
+}
+
+/// Refuses a wrong store id while the node's own store stays lost. A store that is not lost is accepted otherwise: the tables forget an
+/// earlier store of a node when it is taken back, so the request may be a retry.
+fn check_store_to_take_back(tables: &Tables, copy: CopyId) -> Result<(), Failure> {
+    let own = tables.node(copy.node).map(|node| node.copy());
+    match own.filter(|own| tables.is_lost(*own) && !tables.is_lost(copy)) {
+        Some(CopyId { node, store }) => {
+            let why = format!(
+                "store {} was not declared lost; the lost store of node {node} is {store}",
+                copy.store
+            );
+            Err(Failure::no(Reason::NotFound, why))
+        }
+        None => Ok(()),
     }
 }
 
@@ -423,7 +439,9 @@ impl Cluster for ClusterServer {
             store: store_id(&asked.store_id)?,
         };
         who.begins(|| format!("take store {} of node {} back", copy.store, copy.node));
-        if !self.access.group.read(limit).await?.look(knows_changes) {
+        let view = self.access.group.read(limit).await?;
+        view.look(|tables| check_store_to_take_back(tables, copy))?;
+        if !view.look(knows_changes) {
             let why = "a store is taken back once all members have this version: `understudy cluster status` says what the feature level waits for";
             return Err(Failure::no(Reason::NotAllowed, why).into());
         }

@@ -22,7 +22,8 @@ impl Overview<'_> {
         let leader = self.leader(end, stale);
         let orphans = leader.orphans().await;
         let silent = leader.silent_managers().await;
-        let mut status = view.look(|tables| status(tables, &silent));
+        let degraded = leader.degraded().await;
+        let mut status = view.look(|tables| status(tables, &silent, &degraded));
         status.orphans = orphans.map(|orphans| orphans.values().sum());
         let known = leader.members_know().await;
         status.feature_level =
@@ -68,6 +69,7 @@ impl Overview<'_> {
             false => BTreeMap::new(),
         };
         let lags = self.leader(end, stale).lags().await;
+        let degraded = self.leader(end, stale).degraded().await;
         let shards = view.look(|tables| {
             let known = name.is_empty() || tables.namespace_by_name(&name).is_some();
             let wanted = |row: &&Namespace| name.is_empty() || row.name == name;
@@ -75,7 +77,7 @@ impl Overview<'_> {
                 shards: tables
                     .namespaces()
                     .filter(wanted)
-                    .flat_map(|row| shard_infos(tables, row, &writers))
+                    .flat_map(|row| shard_infos(tables, row, &writers, &degraded))
                     .map(|info| with_lags(info, lags.as_ref()))
                     .collect(),
                 revision: tables.revision().0,

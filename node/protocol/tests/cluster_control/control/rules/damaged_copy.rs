@@ -19,6 +19,7 @@ impl LeaderHarness {
             followed,
             orphans,
             damaged,
+            transfer_batches: 0,
         }];
         self.send(request);
         self.step(Input::TablesChanged);
@@ -210,6 +211,7 @@ fn a_damaged_copy_begins_anew_beside_a_primary_that_has_committed_nothing_yet() 
             followed: Epoch::ZERO,
             orphans: 0,
             damaged: false,
+            transfer_batches: 0,
         }];
         harness.send(request);
         harness.pass(6_000, &alive);

@@ -52,6 +52,7 @@ impl LeaderHarness {
             followed: Epoch(1),
             orphans: 0,
             damaged: true,
+            transfer_batches: 0,
         }];
         self.send(request);
     }

@@ -1,0 +1,164 @@
+//! A lazy primary that reaches the managers but none of its copies is replaced, because each write that it acknowledges is on one disk.
+//!
+//! # The unreplicated tail
+//!
+//! A clean hand-over waits until its target has the whole log, which a broken link prevents. So the leader begins an ordinary failover in
+//! which the old primary is not a candidate. Nothing else differs, so the invariants hold as in any failover:
+//!
+//! 1. The new primary is promoted only after the old one has promised or both of its leases have ended (I2). If the leader cannot reach
+//!    the old primary, the latch ends its lease from the managers. Its witnesses then stop responding to it, and can be sealed.
+//! 2. The old primary is not among the sealed copies of the promotion, even if it has promised. So an open cut names its store (I7), and
+//!    the promoted copy is the most advanced of the others (I14).
+//! 3. The old primary keeps its tail, and the row keeps naming its store. When the link works again, the tail becomes orphans, which the
+//!    new primary applies or turns into conflicts (I8). Only then does the cut close. Until then the status shows the cut and the link.
+//!
+//! The tail is unreadable in between, and it grows as long as the leader waits. If the leader did nothing, it would grow without a bound.
+//!
+//! An `in_sync` shard has no acknowledged tail. Its set falls below the minimum, and `standstill.rs` takes over. With a minimum of one the
+//! primary commits alone, no other copy is a candidate, and the copies are only reported as degraded.
+//!
+//! # When a failover helps
+//!
+//! A failover interrupts the shard and hides the tail. So the leader begins one only if
+//!
+//! - a candidate has another running copy to replicate to, and no link between the two is known to be broken. This also prevents
+//!   ping-pong, because the links of each isolated primary are remembered as broken (`outages.rs`);
+//! - that candidate has everything that any secondary has reported, even one that is down. So only writes on one disk are cut off;
+//! - that candidate, and a process that can end the lease from the witnesses, have just responded to the leader. Heartbeats go the other
+//!   way, and a failover whose seals do not arrive would leave the shard without a primary.
+//!
+//! If the shard's primary is isolated again before it has reached a copy, the wait doubles.
+
+use super::controller::Action;
+use super::leader::Leader;
+use super::message::SealRequest;
+use super::turn::Turn;
+use crate::tables::ShardRow;
+use crate::time::{Duration, Instant};
+use std::collections::BTreeMap;
+use understudy_proto::ids::{CopyId, Epoch, NodeId, ShardId};
+
+/// Doublings of the wait: at last about an hour and a half.
+const DOUBLINGS_MAX: u32 = 10;
+/// A response counts if it came at most this long before the shard's previous check. Another shard may have caused the probe.
+const PROBE_SLACK: Duration = Duration::from_millis(1_000);
+
+/// Whether the leader reaches the internal ports of nodes. A probe is a seal request without seals, to which all versions respond.
+#[derive(Debug, Default)]
+pub(super) struct Probes {
+    sent: BTreeMap<NodeId, Instant>,
+    responded: BTreeMap<NodeId, Instant>,
+}
+
+impl Probes {
+    pub(super) fn on_response(&mut self, from: NodeId, now: Instant) {
+        self.responded.insert(from, now);
+    }
+
+    fn has_responded(&self, node: NodeId, since: Instant) -> bool {
+        self.responded.get(&node).is_some_and(|at| *at >= since)
+    }
+}
+
+impl Leader {
+    /// Begins a failover if the shard's primary is isolated and another one would do better. `checked`: the shard's previous check.
+    pub(super) fn end_isolation(
+        &mut self,
+        turn: &mut Turn,
+        shard: ShardId,
+        row: &ShardRow,
+        checked: Instant,
+    ) {
+        let Some(primary) = row.primary.filter(|_| !row.is_in_sync()) else {
+            return;
+        };
+        let followers = row.copies().filter(|copy| {
+            *copy != primary.copy() && !row.leaving.contains(copy) && self.is_running(turn, *copy)
+        });
+        let followers: Vec<CopyId> = followers.collect();
+        if !self.is_isolation_overdue(turn, shard, &followers)
+            || self.shards.of(shard).is_changing()
+        {
+            return;
+        }
+        let successors = self.successors(turn, shard, row, &followers);
+        if successors.is_empty() {
+            return;
+        }
+        row.full_copies().for_each(|copy| self.probe(turn, copy));
+        let probes = &self.health.probes;
+        let responds = |copy: &CopyId| probes.has_responded(copy.node, checked - PROBE_SLACK);
+        let lease_can_end = row.witnesses.is_empty()
+            || row.witnesses.iter().any(responds)
+            || responds(&primary.copy());
+        if !lease_can_end || !successors.iter().any(responds) {
+            return;
+        }
+        self.begin(turn, shard, Epoch::ZERO, None);
+        // Long enough for the old primary's lease, one lease of beacons without a lease, and the witnesses' grace.
+        let leases = turn.tables.settings().lease_longest.scale(4, 1);
+        let until = turn.now + turn.isolation_wait().max(leases);
+        self.shards
+            .change_failover(shard, |failover| failover.pass_over(primary.copy(), until));
+        if let Some(health) = self.health.shards.get_mut(&shard) {
+            health.failovers += 1;
+        }
+    }
+
+    /// Whether all these copies have been unreachable for the whole wait.
+    fn is_isolation_overdue(&mut self, turn: &Turn, shard: ShardId, followers: &[CopyId]) -> bool {
+        let Some(health) = self.health.shards.get_mut(&shard) else {
+            return false;
+        };
+        let mut shortest = None;
+        for copy in followers {
+            let Some(unreachable) = health.unreachable.get(copy) else {
+                health.failovers = 0;
+                return false;
+            };
+            let lasted = turn.now.since(unreachable.since);
+            shortest = Some(shortest.map_or(lasted, |other| lasted.min(other)));
+        }
+        let factor = 1 << health.failovers.min(DOUBLINGS_MAX);
+        shortest >= Some(turn.isolation_wait().scale(factor, 1))
+    }
+
+    /// The secondaries that could replicate as primary, and lack nothing that another secondary has.
+    fn successors(
+        &self,
+        turn: &Turn,
+        shard: ShardId,
+        row: &ShardRow,
+        followers: &[CopyId],
+    ) -> Vec<CopyId> {
+        let position = |copy: &CopyId| self.nodes.report(shard, *copy).map(|report| report.last);
+        let furthest = row.secondaries.iter().filter_map(position).max();
+        let has_partner = |copy: &CopyId| {
+            let mut others = followers.iter().filter(|other| *other != copy);
+            others.any(|other| self.health.outages.between(copy.node, other.node).is_none())
+        };
+        let fits = |copy: &&CopyId| {
+            row.is_secondary(**copy)
+                && self.is_sound(shard, **copy)
+                && self.is_usable(turn, copy.node)
+                && position(copy) == furthest
+                && has_partner(copy)
+        };
+        followers.iter().filter(fits).copied().collect()
+    }
+
+    fn probe(&mut self, turn: &mut Turn, copy: CopyId) {
+        let sent = self.health.probes.sent.get(&copy.node);
+        let is_due = sent.is_none_or(|at| turn.now.since(*at) >= turn.settings.ask_again);
+        let Some(to) = turn.tables.process_of(copy).filter(|_| is_due) else {
+            return;
+        };
+        self.health.probes.sent.insert(copy.node, turn.now);
+        turn.out.push(Action::Seal(SealRequest {
+            to,
+            term: self.term(),
+            seals: Vec::new(),
+            longest: turn.tables.settings().lease_ever,
+        }));
+    }
+}
