@@ -44,6 +44,16 @@ groups:
           description: "Start the missing node, or another one."
           manual: "repair.md: Replacing a machine"
 
+      - alert: UnderstudyCopiesDegraded
+        expr: max by (name) (understudy_condition{name="replication"}) == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Replication to some copies makes no progress"
+          description: "`understudy cluster status` names the link. Check the network, and the disk of the receiving node."
+          manual: "repair.md: Degraded copies"
+
       - alert: UnderstudyMembersMissing
         expr: max by (name) (understudy_condition{name=~"managers|nodes"}) == 1
         for: 5m

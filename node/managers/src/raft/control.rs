@@ -71,7 +71,7 @@ pub(super) enum Event {
         request: Box<HeartbeatRequest>,
         answer: oneshot::Sender<HeartbeatAnswer>,
     },
-    Tell(Input),
+    Tell(Box<Input>),
     /// Answered with whether the leader took it.
     Transfer {
         shard: ShardId,
@@ -161,7 +161,7 @@ impl ClusterControl {
                 Ok(LeaderResponse::Orphans(orphans))
             }
             LeaderRequest::Exit(report) => {
-                self.send(Event::Tell(Input::ExitReport(report)))?;
+                self.send(Event::Tell(Box::new(Input::ExitReport(report))))?;
                 Ok(LeaderResponse::Taken)
             }
             LeaderRequest::Failover { shard } => {
@@ -284,7 +284,7 @@ impl Worker {
         let mut transfers = Vec::new();
         for event in events {
             match event {
-                Event::Tell(input) => inputs.push(input),
+                Event::Tell(input) => inputs.push(*input),
                 Event::Transfer {
                     shard,
                     target,

@@ -227,7 +227,7 @@ fn give(answers: &mpsc::WeakSender<Event>, answer: Result<Input, String>, from: 
         Ok(input) => {
             if let Some(answers) = answers.upgrade() {
                 // A full inbox drops it; the controller asks again.
-                let _ = answers.try_send(Event::Tell(input));
+                let _ = answers.try_send(Event::Tell(Box::new(input)));
             }
         }
         Err(why) => tracing::warn!(%from, %why, "a node's answer does not decode"),

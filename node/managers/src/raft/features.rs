@@ -25,7 +25,7 @@ pub(super) async fn ask_feature_levels(group: Group, control: mpsc::WeakSender<E
                 return;
             };
             // Where too much waits there already, it is told the next time.
-            let _ = control.try_send(Event::Tell(Input::ManagersKnow(levels)));
+            let _ = control.try_send(Event::Tell(Box::new(Input::ManagersKnow(levels))));
         }
         tokio::time::sleep(PAUSE).await;
     }
