@@ -227,10 +227,11 @@ reasons! {
     /// - What to do: If it lasts, [no copy that may be promoted is up](repair.md#a-shard-without-a-primary).
     NoPrimary = "NO_PRIMARY", Unavailable, TryElsewhere;
     /// This server passes the request on to another one, but cannot reach that one, or lost the connection before the answer
-    /// came.
+    /// came. Or the request names another cluster id or member id than that of the server it reached.
     ///
     /// - Applied: no or unknown
-    /// - What to do: Look at the network between them.
+    /// - What to do: Check the network between the servers. If the message says `cluster id mismatch` or `member id mismatch`,
+    ///   check [the addresses and any pinned cluster id](operating.md#when-addresses-change).
     PeerUnreachable = "PEER_UNREACHABLE", Unavailable, TryElsewhere;
     /// The disk is nearly full. The node still accepts deletes.
     ///
