@@ -39,6 +39,20 @@ impl Client {
         I: IntoIterator,
         I::Item: AsRef<str>,
     {
+        Client::connect_pinned(endpoints, settings, None).await
+    }
+
+    /// Like [`Client::connect_with`], but servers of any cluster other than `cluster_id` refuse the client's requests, including the
+    /// first. With `None`, the client uses the cluster that responds first, and no other from then on.
+    pub async fn connect_pinned<I>(
+        endpoints: I,
+        settings: Settings,
+        cluster_id: Option<ClusterId>,
+    ) -> Result<Client, Error>
+    where
+        I: IntoIterator,
+        I::Item: AsRef<str>,
+    {
         let seeds: Result<Vec<String>, Failure> = endpoints
             .into_iter()
             .map(|endpoint| address(endpoint.as_ref(), settings.tls.is_some()))
@@ -54,6 +68,9 @@ impl Client {
             tls.keep_looking();
         }
         let shared = Arc::new(Shared::new(settings, seeds));
+        if let Some(id) = cluster_id {
+            shared.servers.cluster().set(id);
+        }
         let session = Session::new(Arc::new(RouteCaches::new(shared)));
         Ok(Client { session })
     }
@@ -108,8 +125,8 @@ impl Client {
         Cluster::new(self.session.clone())
     }
 
-    /// The id of this client's cluster: [`Settings::cluster_id`], or else that of the first server that completed a request. `None`
-    /// before that, and while only servers of earlier versions have responded.
+    /// The id of this client's cluster: the [pinned](Client::connect_pinned) one, or else that of the first server that completed a
+    /// request. `None` before that, and while only servers of earlier versions have responded.
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.session.shared().servers.cluster().get()
     }

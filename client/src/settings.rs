@@ -4,7 +4,7 @@
 
 use crate::retry::Backoff;
 use std::time::Duration;
-use understudy_proto::{ClusterId, limits};
+use understudy_proto::limits;
 
 /// How requests travel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -48,9 +48,6 @@ pub struct Settings {
     pub batch_bytes_max: usize,
     /// Follow the changes of the routes in use, so that a failover is learned at once. True.
     pub watch_routes: bool,
-    /// The id of the cluster to use. Servers of other clusters refuse the client's requests. None: the client uses the cluster that
-    /// responds first, and no other from then on.
-    pub cluster_id: Option<ClusterId>,
     /// One's own certificate and the cluster's CA; then every connection is over TLS, whatever an endpoint begins with. None: plain
     /// text.
     #[cfg(feature = "grpc")]
@@ -79,7 +76,6 @@ impl Default for Settings {
             batch_max: limits::STREAM_BATCH_MAX,
             batch_bytes_max: 1024 * 1024,
             watch_routes: true,
-            cluster_id: None,
             #[cfg(feature = "grpc")]
             tls: None,
             #[cfg(feature = "grpc")]

@@ -1,8 +1,8 @@
 //! A program that uses every function and type of the client as they were released. That it compiles is the test: who
 //! wrote one like it does not have to change it. A name may move on when the old one stays as an alias.
 //!
-//! Settings and the messages of `v1` are made from their defaults, so they may get further fields; enums that are not
-//! `non_exhaustive` may get no further variant, for programs match on them.
+//! The messages of `v1` are made from their defaults, so they may get further fields. `Settings` may not, because programs
+//! list all of its fields. Enums that are not `non_exhaustive` may get no further variant, because programs match on them.
 
 #![cfg(feature = "grpc")]
 
@@ -25,7 +25,6 @@ use understudy_client::{
 };
 
 #[tokio::test]
-#[allow(clippy::needless_update)] // A later version may have further settings.
 async fn a_program_of_the_released_version_compiles_and_runs() {
     let settings = Settings {
         site: String::new(),
@@ -44,7 +43,9 @@ async fn a_program_of_the_released_version_compiles_and_runs() {
         batch_max: 16,
         batch_bytes_max: 1 << 20,
         watch_routes: true,
-        ..Settings::default()
+        // This literal must stay exhaustive, so that a new field breaks the test.
+        tls: None,
+        token: None,
     };
     let client = Client::connect_with(["127.0.0.1:1"], settings.bounded()).await;
     let client: Client = client.expect("no server has to be up");

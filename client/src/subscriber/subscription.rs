@@ -25,7 +25,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout_at};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::scope::Scope;
-use understudy_proto::{LogPosition, SubscriberId};
+use understudy_proto::{ClusterId, LogPosition, SubscriberId};
 
 /// Messages that wait for the thread of a subscription, of about 1 MiB at most.
 const TOLD_MAX: usize = 2;
@@ -49,6 +49,7 @@ pub struct Subscription {
     consent: Consent,
     relaying: Option<Arc<dyn Relaying>>,
     settings: Settings,
+    cluster_id: Option<ClusterId>,
 }
 
 impl fmt::Debug for Subscription {
@@ -76,6 +77,7 @@ impl Subscription {
             consent: Consent::Asked { keep_ms: KEEP_MS },
             relaying: None,
             settings: Settings::default(),
+            cluster_id: None,
         }
     }
 
@@ -147,6 +149,13 @@ impl Subscription {
         self
     }
 
+    /// Follows only this cluster. With `None`, the default, the subscription follows the cluster of its cache, or else the cluster that
+    /// responds first.
+    pub fn cluster_id(mut self, id: Option<ClusterId>) -> Subscription {
+        self.cluster_id = id;
+        self
+    }
+
     /// Begins, and gives a handle as soon as there is a state to show. Ask inside of a tokio runtime, which has to live as long.
     pub async fn start(self) -> Result<Subscriber, Error> {
         let (fresh, limit) = (self.fresh, self.settings.clone().bounded().deadline);
@@ -200,7 +209,8 @@ impl Subscription {
         let scope = Scope::new(scope).map_err(Error::Invalid)?;
         let name = self.name.unwrap_or_else(host_name);
         check::name("name", &name).map_err(Error::Invalid)?;
-        let client = Client::connect_with(&self.endpoints, self.settings).await?;
+        let client =
+            Client::connect_pinned(&self.endpoints, self.settings, self.cluster_id).await?;
         let shared = client.session().shared().clone();
         let opened = match self.cache {
             None => None,
@@ -213,9 +223,7 @@ impl Subscription {
             }
         };
         let cached = opened.as_ref().and_then(|opened| opened.cache.of());
-        if let Some(cluster) =
-            cached.and_then(|of| understudy_proto::ClusterId::from_slice(&of.cluster_id))
-        {
+        if let Some(cluster) = cached.and_then(|of| ClusterId::from_slice(&of.cluster_id)) {
             shared.servers.cluster().set(cluster);
         }
         let id = opened

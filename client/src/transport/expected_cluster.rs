@@ -1,4 +1,4 @@
-//! The cluster that a client talks to: pinned in its settings, or else learned from the first successful response. It never changes.
+//! The cluster that a client talks to: pinned by the caller, or else learned from the first successful response. It never changes.
 
 use crate::error::{AttemptError, Error};
 use crate::identity::{Mismatch, ServerId, is_error};

@@ -61,14 +61,10 @@ pub(crate) struct Servers {
 
 impl Servers {
     pub fn new(settings: Settings) -> Servers {
-        let cluster = Arc::<ExpectedCluster>::default();
-        if let Some(pinned) = settings.cluster_id {
-            cluster.set(pinned);
-        }
         Servers {
             settings,
             congestion: Congestion::default(),
-            cluster,
+            cluster: Arc::default(),
             known: RwLock::default(),
         }
     }

@@ -257,16 +257,18 @@ async fn requests_never_run_at_another_cluster_or_node_that_has_taken_over_an_ad
 }
 
 async fn a_pinned_id_selects_the_cluster(id: ClusterId, ours: &Cluster, theirs: &Cluster) {
-    let pinned = |deadline| Settings {
-        cluster_id: Some(id),
+    let with_deadline = |deadline| Settings {
         deadline,
         ..settings()
     };
-    let client = connect(&[&theirs.manager, &ours.manager], pinned(TIMEOUT)).await;
+    let endpoints = [&theirs.manager, &ours.manager];
+    let client = Client::connect_pinned(endpoints, with_deadline(TIMEOUT), Some(id));
+    let client = client.await.unwrap();
     client.namespace("shop").put("a", "pinned").await.unwrap();
 
     let dead = "127.0.0.1:1".to_string();
-    let client = connect(&[&theirs.manager, &dead], pinned(SHORT)).await;
+    let client = Client::connect_pinned([&theirs.manager, &dead], with_deadline(SHORT), Some(id));
+    let client = client.await.unwrap();
     let put = async || client.namespace("shop").put("a", "pinned").await;
     let error = failure_with("cluster id mismatch", put).await;
     assert_eq!(error.class(), Class::Unavailable);
@@ -275,6 +277,12 @@ async fn a_pinned_id_selects_the_cluster(id: ClusterId, ours: &Cluster, theirs: 
         client.cluster().nodes().await
     })
     .await;
+
+    let subscribe = async || {
+        let subscription = Subscription::to("shop", [&theirs.manager]).cluster_id(Some(id));
+        subscription.settings(with_deadline(SHORT)).start().await
+    };
+    failure_with("cluster id mismatch", subscribe).await;
 }
 
 async fn a_header_pins_the_cluster_over_http(id: ClusterId, ours: SocketAddr, theirs: SocketAddr) {

@@ -135,7 +135,6 @@ pub fn of_client(config: &ClientConfig) -> Result<Settings, CommandError> {
             true => None,
             false => own_token(config)?,
         },
-        cluster_id: config.cluster_id.parse().ok(),
         site: config.site.clone(),
         deadline: Duration::from_millis(config.deadline_ms),
         attempt_timeout: Duration::from_millis(config.attempt_timeout_ms),
@@ -186,7 +185,8 @@ impl ClientFlags {
         ];
         let tracer = Tracer::new(&config.tracing.otlp, 1, &about, Counts::default());
         let settings = of_client(&config)?;
-        let client = Client::connect_with(&config.endpoints, settings).await;
+        let cluster_id = config.cluster_id.parse().ok();
+        let client = Client::connect_pinned(&config.endpoints, settings, cluster_id).await;
         Ok(Context {
             client: client.map_err(|error| CommandError::of(wrong_part(&error), &error))?,
             output: match config.output.as_str() {

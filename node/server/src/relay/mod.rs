@@ -72,7 +72,6 @@ async fn live(config: RelayConfig, started: Started) -> Result<(), RoleError> {
     let settings = Settings {
         tls: tls.clone(),
         site: config.site.clone(),
-        cluster_id: config.cluster_id.parse().ok(),
         ..Settings::default()
     };
     let hub = Arc::new(Hub::default());
@@ -152,7 +151,8 @@ async fn follow_grants(
         access.update(&only_for(&config.serve_to, &config.namespace, scope));
         return Ok(None);
     }
-    let client = Client::connect_with(&config.follow, settings.clone()).await;
+    let cluster_id = config.cluster_id.parse().ok();
+    let client = Client::connect_pinned(&config.follow, settings.clone(), cluster_id).await;
     let client = client.map_err(|error| RoleError::Config(error.to_string()))?;
     let (admin, kept_back) = (admin.clone(), KeptBack::Service);
     let followed = Followed::new(client, access, admin, folder, kept_back);
@@ -192,7 +192,8 @@ fn subscription(
     let subscription = Subscription::to(&config.namespace, &config.follow)
         .scope(scope.prefixes().iter().cloned())
         .cache(folder.join("cache"))
-        .settings(settings);
+        .settings(settings)
+        .cluster_id(config.cluster_id.parse().ok());
     match config.name.as_str() {
         "" => subscription,
         name => subscription.name(name),

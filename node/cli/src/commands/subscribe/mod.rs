@@ -181,6 +181,7 @@ impl Keeper {
             .scope(self.args.scope.iter().cloned())
             .cache(self.args.dir.join("cache"))
             .settings(of_client(config)?)
+            .cluster_id(config.cluster_id.parse().ok())
             .judge(move |next| checks.judge(next));
         let subscription = match &self.args.name {
             Some(name) => subscription.name(name),
