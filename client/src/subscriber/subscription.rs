@@ -224,6 +224,12 @@ impl Subscription {
         };
         let cached = opened.as_ref().and_then(|opened| opened.cache.of());
         if let Some(cluster) = cached.and_then(|of| ClusterId::from_slice(&of.cluster_id)) {
+            if let Some(pinned) = self.cluster_id.filter(|pinned| *pinned != cluster) {
+                let why = format!(
+                    "the cache holds data of cluster {cluster}, but cluster {pinned} is pinned; correct the id or remove the cache"
+                );
+                return Err(Error::Invalid(Failure::field("cache", why)));
+            }
             shared.servers.cluster().set(cluster);
         }
         let id = opened

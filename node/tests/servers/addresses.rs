@@ -283,6 +283,12 @@ async fn a_pinned_id_selects_the_cluster(id: ClusterId, ours: &Cluster, theirs: 
         subscription.settings(with_deadline(SHORT)).start().await
     };
     failure_with("cluster id mismatch", subscribe).await;
+
+    let cache = tempfile::tempdir().unwrap();
+    let from_theirs = || Subscription::to("shop", [&theirs.manager]).cache(cache.path());
+    from_theirs().start().await.unwrap().leave().await;
+    let with_their_cache = async || from_theirs().cluster_id(Some(id)).start().await;
+    failure_with("the cache holds data of cluster", with_their_cache).await;
 }
 
 async fn a_header_pins_the_cluster_over_http(id: ClusterId, ours: SocketAddr, theirs: SocketAddr) {
