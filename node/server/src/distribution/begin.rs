@@ -116,19 +116,42 @@ impl From<Role> for feed::Role {
     }
 }
 
-/// What the subscriber has, if it is of this namespace.
+/// The kind of server that checks a subscriber's cache.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Server {
+    Node,
+    /// A relay may itself have the outdated cache, and must not advise the subscriber to remove a good one.
+    Relay,
+}
+
+/// The subscriber's state, if it belongs to the server's namespace.
 pub fn known(
     has: &Has,
     cluster_id: &[u8],
     namespace_id: u64,
     namespace: &str,
+    server: Server,
 ) -> Result<SubscriberState, Failure> {
-    let other = match () {
-        () if has.cluster_id != cluster_id => format!("of '{namespace}' in another cluster"),
-        () if has.namespace_id != namespace_id => {
+    let is_other_cluster = has.cluster_id != cluster_id;
+    let other = match server {
+        Server::Relay if is_other_cluster => {
+            let why = format!(
+                "the caches of this relay and of the subscriber have '{namespace}' of different clusters: after a restore, remove the cache that is older than the restore"
+            );
+            return Err(Failure::no(Reason::NotAllowed, why));
+        }
+        // Namespace ids only grow within a cluster.
+        Server::Relay if has.namespace_id > namespace_id => {
+            let why = format!(
+                "this relay's cache is of an earlier namespace '{namespace}', which was deleted: remove the relay's cache, or ask another server"
+            );
+            return Err(Failure::no(Reason::PeerUnreachable, why));
+        }
+        _ if is_other_cluster => format!("of '{namespace}' in another cluster"),
+        _ if has.namespace_id != namespace_id => {
             format!("of an earlier namespace '{namespace}', which was deleted")
         }
-        () => {
+        _ => {
             return Ok(SubscriberState {
                 at: wire::to_log_position(has.at),
                 scope: Scope::new(has.scope.clone())?,
@@ -145,23 +168,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cache_of_another_cluster_or_of_an_earlier_namespace_is_refused() {
-        let known_by = |cluster: u8, namespace_id| {
+    fn a_subscriber_of_another_cluster_or_namespace_learns_which_cache_is_outdated() {
+        let check = |server, cluster: u8, namespace_id| {
             let has = Has {
                 cluster_id: vec![cluster; 16].into(),
                 namespace_id,
                 scope: vec!["a/".into()],
                 ..Has::default()
             };
-            known(&has, &[3; 16], 9, "config").map_err(|refused| refused.message)
+            known(&has, &[3; 16], 9, "config", server).map_err(|refused| refused.message)
         };
-        assert!(known_by(3, 9).is_ok());
-        let refused = known_by(4, 9).unwrap_err();
-        assert!(refused.contains("'config' in another cluster"), "{refused}");
-        let refused = known_by(3, 8).unwrap_err();
-        assert!(
-            refused.contains("an earlier namespace 'config'"),
-            "{refused}"
-        );
+        assert!(check(Server::Node, 3, 9).is_ok());
+        assert!(check(Server::Relay, 3, 9).is_ok());
+        for (server, cluster, namespace_id, expected) in [
+            (Server::Node, 4, 9, "'config' in another cluster"),
+            (Server::Node, 3, 8, "subscriber's cache is of an earlier"),
+            (Server::Relay, 4, 9, "different clusters"),
+            (Server::Relay, 3, 8, "subscriber's cache is of an earlier"),
+            (Server::Relay, 3, 10, "relay's cache is of an earlier"),
+        ] {
+            let message = check(server, cluster, namespace_id).unwrap_err();
+            assert!(message.contains(expected), "{message}");
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! The `Distribution` service of a relay: subscribers and further relays, served from its cache.
 
 use super::hub::Hub;
-use crate::distribution::{Role, SubscribeOut, SubscriberState, SubscriberStream, begin};
+use crate::distribution::{Role, SubscribeOut, SubscriberStream, begin};
 use futures::future::pending;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::{SUBSCRIBERS_CATCHING_UP_MAX, SUBSCRIBERS_MAX};
 use understudy_proto::scope::Scope;
 use understudy_proto::v1::distribution_server::Distribution;
-use understudy_proto::v1::subscribe_request::{Begin, Has};
+use understudy_proto::v1::subscribe_request::Begin;
 use understudy_proto::v1::subscribe_response::Begun;
 use understudy_proto::v1::{
     ListSubscribersRequest, ListSubscribersResponse, SubscribeRequest, TellRequest, TellResponse,
@@ -105,30 +105,6 @@ impl RelayServer {
     }
 }
 
-/// The subscriber's state, if it belongs to the namespace in the relay's cache. Unlike a node, a relay may itself have the outdated cache,
-/// and must not advise the subscriber to remove a good one.
-fn known(
-    has: &Has,
-    cluster_id: &[u8],
-    namespace_id: u64,
-    namespace: &str,
-) -> Result<SubscriberState, Failure> {
-    if has.cluster_id != cluster_id {
-        let why = format!(
-            "the caches of this relay and of the subscriber have '{namespace}' of different clusters: after a restore, remove the cache that is older than the restore"
-        );
-        return Err(Failure::no(Reason::NotAllowed, why));
-    }
-    // Namespace ids only grow within a cluster.
-    if has.namespace_id > namespace_id {
-        let why = format!(
-            "this relay's cache is of an earlier namespace '{namespace}', which was deleted: remove the relay's cache, or ask another server"
-        );
-        return Err(Failure::no(Reason::PeerUnreachable, why));
-    }
-    begin::known(has, cluster_id, namespace_id, namespace)
-}
-
 #[tonic::async_trait]
 impl Distribution for RelayServer {
     type SubscribeStream = SubscribeOut;
@@ -150,7 +126,8 @@ impl Distribution for RelayServer {
             return Err(Failure::no(Reason::Starting, why).into());
         }
         let has = begin.has.as_ref();
-        let has = has.map(|has| known(has, &cluster_id, namespace_id, &begin.namespace));
+        let (name, server) = (&begin.namespace, begin::Server::Relay);
+        let has = has.map(|has| begin::known(has, &cluster_id, namespace_id, name, server));
         let has = has.transpose()?;
         let role = Role::of(&begin);
         let mut way = self.hub.way();
@@ -219,23 +196,6 @@ impl Distribution for RelayServer {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_subscriber_of_another_namespace_learns_which_cache_is_outdated() {
-        let check = |cluster: u8, namespace_id| {
-            let has = Has {
-                cluster_id: vec![cluster; 16].into(),
-                namespace_id,
-                scope: vec!["a/".into()],
-                ..Has::default()
-            };
-            known(&has, &[3; 16], 9, "config").map_err(|refused| refused.message)
-        };
-        assert!(check(3, 9).is_ok());
-        assert!(check(3, 8).unwrap_err().starts_with("the subscriber's"));
-        assert!(check(3, 10).unwrap_err().starts_with("this relay's"));
-        assert!(check(4, 9).unwrap_err().contains("different clusters"));
-    }
 
     #[test]
     fn subscribers_elsewhere_are_told_the_address_outside() {

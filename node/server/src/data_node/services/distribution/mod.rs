@@ -129,7 +129,13 @@ impl Distribution for DistributionServer {
         let has = match &begin.has {
             Some(has) => {
                 let (id, name) = (namespace.id.0, namespace.name.as_str());
-                Some(begin::known(has, &cluster_id, id, name)?)
+                Some(begin::known(
+                    has,
+                    &cluster_id,
+                    id,
+                    name,
+                    begin::Server::Node,
+                )?)
             }
             None => None,
         };
