@@ -24,7 +24,7 @@ use serde_json::json;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::mpsc;
-use understudy_client::{Namespace, Outcome, RequestId, Write};
+use understudy_client::{Error, Namespace, Outcome, RequestId, Write};
 use understudy_proto::failure::Reason;
 use window::SendWindow;
 
@@ -106,17 +106,7 @@ async fn send(
     let written = window
         .send(bytes as u64, write.send())
         .await
-        .map_err(|error| {
-            let mut failed = CommandError::of(&what, &error);
-            // A key outside the caller's grants fails its own line, and does not stop the import.
-            if error
-                .failure()
-                .is_some_and(|it| it.reason == Reason::PermissionDenied)
-            {
-                failed.exit = Exit::Failed;
-            }
-            failed
-        })?;
+        .map_err(|error| line_error(&what, &error))?;
     match written.outcome {
         Outcome::Applied(_) => Ok(written.duplicate),
         Outcome::ConditionFailed { .. } | Outcome::Failed { .. } => {
@@ -124,6 +114,18 @@ async fn send(
             Err(CommandError::new(Exit::Failed, what, why, ""))
         }
     }
+}
+
+/// A key outside the caller's grants fails its own line, and does not stop the import, also with `--request-id`. But if an attempt of
+/// this import may have run before the refusal, the outcome stays unknown: loading the line again under a new id could run it twice.
+fn line_error(what: &str, error: &Error) -> CommandError {
+    let mut failed = CommandError::of(what, error);
+    if let Error::RefusedAfterUnknown { failure, .. } = error
+        && failure.reason == Reason::PermissionDenied
+    {
+        failed.exit = Exit::Failed;
+    }
+    failed
 }
 
 /// What came of all lines.
@@ -189,5 +191,34 @@ impl Tally {
             (None, 0) => Exit::Done,
             (None, _) => Exit::Failed,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use understudy_client::AttemptError;
+    use understudy_proto::failure::Failure;
+    use understudy_proto::{ClientId, Sequence};
+
+    #[test]
+    fn a_denied_retry_of_a_line_that_may_have_run_stays_unknown() {
+        let request_id = RequestId {
+            client: ClientId(7),
+            sequence: Sequence(1),
+        };
+        let denied = || Failure::no(Reason::PermissionDenied, "no grant");
+        let exit = |error: Error| line_error("line 1", &error).exit;
+        let after_lost_response = Error::OutcomeUnknown {
+            request_id: Some(request_id),
+            last: AttemptError::Failure(denied()),
+        };
+        assert_eq!(exit(after_lost_response), Exit::Unknown);
+        let under_callers_id = Error::RefusedAfterUnknown {
+            request_id,
+            failure: denied(),
+        };
+        assert_eq!(exit(under_callers_id), Exit::Failed);
+        assert_eq!(exit(Error::Refused(denied())), Exit::Failed);
     }
 }
