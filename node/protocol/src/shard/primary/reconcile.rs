@@ -41,7 +41,8 @@
 //!
 //! Conflicts are records, and objects under keys that no client can name, so they outlive the log and travel with full copies. A decision
 //! is a request (`ExecuteRequest.resolves`) whose record checks that the conflict is unchanged, writes what was decided, and deletes the
-//! conflict. It holds the conflict too, so clients decide a large conflict in several requests. `record/abridge.rs` bounds its size.
+//! conflict. It holds the conflict too, so the decision of a large conflict may test only the objects that it writes.
+//! `record/abridge.rs` bounds the size of a conflict.
 //!
 //! A conflict may outlive its dedup entry, and the write come back once more from a store that was given up. Then the conflict is put again,
 //! by a record that holds it as old and as new value. Where no record has room for both, the conflict stands as it is.
