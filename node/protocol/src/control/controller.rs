@@ -102,6 +102,10 @@ impl Default for ControlSettings {
 
 /// What happens to a manager, as far as the controllers care.
 #[derive(Clone, Debug)]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "the largest variant is also the most frequent one"
+)]
 pub enum Input {
     /// It leads in that term. The waits for its predecessors' leases start here.
     Elected {

@@ -334,14 +334,15 @@ fn unreachable(turn: &Turn, row: &ShardRow, known: Option<Unreachable>) -> Unrea
 
 impl Turn<'_> {
     /// How long a link has to be observed as silent. The observation has to rest on several reports, of which there are two in a lease.
+    /// After the lease has been shortened, a primary may still send its pulses at the pace of the longer one.
     fn confirm_outage_after(&self) -> Duration {
-        let least = self.tables.settings().lease().scale(2, 1);
+        let least = self.tables.settings().lease_longest.scale(2, 1);
         self.settings.degraded_after.max(least)
     }
 
     /// How long a primary may reach no copy. Longer than the above, so that the leader first learns which other links are broken.
     pub(super) fn isolation_wait(&self) -> Duration {
-        let least = self.confirm_outage_after() + self.tables.settings().lease();
+        let least = self.confirm_outage_after() + self.tables.settings().lease_longest;
         self.settings.isolation_max.max(least)
     }
 }

@@ -23,13 +23,15 @@
 //!
 //! - a candidate has another running copy to replicate to, and no link between the two is known to be broken. This also prevents
 //!   ping-pong, because the links of each isolated primary are remembered as broken (`outages.rs`);
-//! - that candidate has everything that any secondary has reported, even one that is down. So only writes on one disk are cut off;
+//! - every secondary has reported its position, even one that is down, and that candidate has everything that any of them has. So only
+//!   writes on one disk are cut off;
 //! - that candidate, and a process that can end the lease from the witnesses, have just responded to the leader. Heartbeats go the other
 //!   way, and a failover whose seals do not arrive would leave the shard without a primary.
 //!
 //! If the shard's primary is isolated again before it has reached a copy, the wait doubles.
 
 use super::controller::Action;
+use super::failover::Failover;
 use super::leader::Leader;
 use super::message::SealRequest;
 use super::turn::Turn;
@@ -132,7 +134,10 @@ impl Leader {
         followers: &[CopyId],
     ) -> Vec<CopyId> {
         let position = |copy: &CopyId| self.nodes.report(shard, *copy).map(|report| report.last);
-        let furthest = row.secondaries.iter().filter_map(position).max();
+        let positions: Option<Vec<_>> = row.secondaries.iter().map(position).collect();
+        let Some(furthest) = positions.into_iter().flatten().max() else {
+            return Vec::new();
+        };
         let has_partner = |copy: &CopyId| {
             let mut others = followers.iter().filter(|other| *other != copy);
             others.any(|other| self.health.outages.between(copy.node, other.node).is_none())
@@ -141,10 +146,32 @@ impl Leader {
             row.is_secondary(**copy)
                 && self.is_sound(shard, **copy)
                 && self.is_usable(turn, copy.node)
-                && position(copy) == furthest
+                && position(copy) == Some(furthest)
                 && has_partner(copy)
         };
         followers.iter().filter(fits).copied().collect()
+    }
+
+    /// Whether the failover replaces an isolated primary, and one of the `unsealed` secondaries has more than every sealed one.
+    pub(super) fn lacks_best_successor(
+        &self,
+        turn: &Turn,
+        shard: ShardId,
+        failover: &Failover,
+        row: &ShardRow,
+        unsealed: &[CopyId],
+    ) -> bool {
+        if row.is_in_sync() || !failover.is_passed_over(failover.primary().copy(), turn.now) {
+            return false;
+        }
+        let sealed = row
+            .secondaries
+            .iter()
+            .filter_map(|copy| failover.sealed(*copy))
+            .max();
+        let unsealed = unsealed.iter().filter(|copy| row.is_secondary(**copy));
+        let mut reports = unsealed.filter_map(|copy| self.nodes.report(shard, *copy));
+        reports.any(|report| Some(report.last) > sealed)
     }
 
     fn probe(&mut self, turn: &mut Turn, copy: CopyId) {

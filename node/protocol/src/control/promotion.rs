@@ -165,7 +165,7 @@ impl Leader {
     fn promotion(&self, turn: &Turn, shard: ShardId, row: &ShardRow) -> Option<RowOp> {
         let failover = self.shards.of(shard).failover.as_ref()?;
         let waits = !self.waits_for(turn, failover, row).is_empty();
-        if waits || self.waits_for_slower(turn, failover, row) {
+        if waits || self.waits_for_slower(turn, shard, failover, row) {
             return None;
         }
         // A copy that died after it was sealed counts as not sealed: an open cut lists its store.
@@ -198,16 +198,24 @@ impl Leader {
     }
 
     /// Whether another candidate may have more than those that are sealed, and is still given time to say so.
-    fn waits_for_slower(&self, turn: &Turn, failover: &Failover, row: &ShardRow) -> bool {
+    fn waits_for_slower(
+        &self,
+        turn: &Turn,
+        shard: ShardId,
+        failover: &Failover,
+        row: &ShardRow,
+    ) -> bool {
         let slower = row.promotable();
         let slower = slower.filter(|c| failover.is_open(*c) && self.is_reachable(turn, *c));
         let slower: Vec<CopyId> = slower.collect();
         let wait = turn.tables.settings().slower_candidates_wait;
         // The target of a hand-over has everything. Without it the shard would go back to where it is to leave.
-        let wait = match failover.preferred() {
-            Some(target) if slower.contains(&target) => wait.max(turn.settings.hand_over_limit),
-            _ => wait,
-        };
+        let lacks_target = failover.preferred().is_some_and(|it| slower.contains(&it));
+        let wait =
+            match lacks_target || self.lacks_best_successor(turn, shard, failover, row, &slower) {
+                true => wait.max(turn.settings.hand_over_limit),
+                false => wait,
+            };
         let waited = failover.first_sealed().map(|at| turn.now.since(at));
         !slower.is_empty() && waited < Some(wait)
     }

@@ -13,6 +13,9 @@ struct Cluster {
     slow: BTreeSet<(u64, u64)>,
     /// Nodes whose internal port the leader does not reach.
     unsealable: BTreeSet<u64>,
+    /// Nodes whose seals take half a second.
+    slow_to_seal: BTreeSet<u64>,
+    delayed_seals: Vec<(Instant, SealRequest)>,
     /// Nodes of a version without link reports.
     old: BTreeSet<u64>,
     /// Nodes that store nothing from their primaries, although messages arrive.
@@ -45,6 +48,8 @@ impl Cluster {
             broken: BTreeSet::new(),
             slow: BTreeSet::new(),
             unsealable: BTreeSet::new(),
+            slow_to_seal: BTreeSet::new(),
+            delayed_seals: Vec::new(),
             old: BTreeSet::new(),
             stuck: BTreeSet::new(),
             staging: BTreeSet::new(),
@@ -91,6 +96,10 @@ impl Cluster {
             let now = self.harness.now + Duration::from_millis(100);
             self.harness.now = now;
             self.harness.step(Input::QuorumAcked { sent: now });
+            let due = self.delayed_seals.extract_if(.., |(at, _)| *at <= now);
+            for (_, request) in due.collect::<Vec<_>>() {
+                self.seal(request);
+            }
             let traffic = self.replicate();
             for node in self.nodes.clone() {
                 self.beat(node, &traffic);
@@ -112,6 +121,8 @@ impl Cluster {
             }
             let head = *head;
             for copy in row.copies().skip(1).map(|copy| copy.node.0) {
+                // A node opens a copy as soon as the row names it.
+                self.logs.entry((copy, *shard)).or_default();
                 let (there, back) = ((primary, copy), (copy, primary));
                 if self.broken.contains(&there) || !self.nodes.contains(&copy) {
                     continue;
@@ -177,6 +188,10 @@ impl Cluster {
     fn deliver(&mut self, input: Input) {
         for action in self.harness.step(input) {
             match action {
+                Action::Seal(request) if self.slow_to_seal.contains(&request.to.node.0) => {
+                    let due = self.harness.now + Duration::from_millis(500);
+                    self.delayed_seals.push((due, request));
+                }
                 Action::Seal(request) => self.seal(request),
                 Action::HandOver(request) => self.hand_overs.extend(request.hand_overs),
                 Action::AnswerHeartbeat(HeartbeatAnswer {
@@ -334,6 +349,49 @@ fn writes_that_a_secondary_has_are_not_cut_off_while_it_is_down() {
     cluster.run(10);
     cluster.nodes = vec![1, 2, 3];
     cluster.run(60);
+    cluster.assert_no_failover();
+}
+
+#[test]
+fn a_new_leader_keeps_the_primary_while_the_position_of_a_secondary_is_unknown() {
+    let mut cluster = Cluster::new(4, 1, 4);
+    cluster.writes = true;
+    cluster.broken.extend([(1, 2), (1, 3)]);
+    cluster.run(10);
+    cluster.nodes = vec![1, 2, 3];
+    cluster.harness.lead();
+    cluster.run(20);
+    cluster.assert_no_failover();
+}
+
+#[test]
+fn the_most_advanced_secondary_replaces_an_isolated_primary_although_it_is_slow_to_seal() {
+    let mut cluster = Cluster::new(3, 1, 3);
+    cluster.writes = true;
+    cluster.broken.insert((1, 2));
+    cluster.run(5);
+    cluster.slow_to_seal.insert(3);
+    cluster.block_outgoing(1);
+    cluster.run(20);
+    assert_eq!(cluster.row().epoch, Epoch(2));
+    assert_eq!(cluster.harness.primary(S1), 3);
+}
+
+#[test]
+fn pulses_at_the_pace_of_a_lease_that_was_just_shortened_cause_no_failover() {
+    let mut cluster = Cluster::new(3, 1, 3);
+    for lease in [20_000, 1_000] {
+        cluster.harness.apply(Command::SetSettings(SettingsChange {
+            lease: Some(Duration::from_millis(lease)),
+            ..SettingsChange::default()
+        }));
+        cluster.run(1);
+    }
+    // The primary's next pulses are due in half of the old lease.
+    cluster.block_outgoing(1);
+    cluster.run(10);
+    cluster.repair();
+    cluster.run(20);
     cluster.assert_no_failover();
 }
 
