@@ -13,8 +13,6 @@ use understudy_proto::ids::NodeId;
 pub enum Arrival {
     /// Bytes of a message that may not be complete yet.
     Bytes,
-    /// A piece of a large message. The messages of other shards may arrive between two pieces.
-    Piece,
     /// A complete message.
     Message,
 }
@@ -29,7 +27,6 @@ pub(super) struct Arrivals {
 #[derive(Debug, Default)]
 struct Latest {
     bytes: Instant,
-    piece: Option<Instant>,
     message: Option<Instant>,
 }
 
@@ -37,10 +34,8 @@ impl Arrivals {
     pub(super) fn record(&mut self, from: NodeId, arrival: Arrival, now: Instant) {
         let latest = self.peers.entry(from).or_default();
         latest.bytes = now;
-        match arrival {
-            Arrival::Bytes => {}
-            Arrival::Piece => latest.piece = Some(now),
-            Arrival::Message => latest.message = Some(now),
+        if arrival == Arrival::Message {
+            latest.message = Some(now);
         }
     }
 
@@ -54,9 +49,7 @@ impl Arrivals {
         let is_recent = |at: Instant| now.since(at) <= lease;
         self.peers.retain(|_, latest| is_recent(latest.bytes));
         let peers = self.peers.iter();
-        let partial = peers.filter(|(_, latest)| {
-            latest.piece.is_some_and(is_recent) || !latest.message.is_some_and(is_recent)
-        });
+        let partial = peers.filter(|(_, latest)| !latest.message.is_some_and(is_recent));
         Some(LinkReport {
             heard: self.peers.keys().copied().collect(),
             partial: partial.map(|(node, _)| *node).collect(),
@@ -83,17 +76,5 @@ mod tests {
         assert_eq!(report.partial, [NodeId(2)].into());
         assert_eq!(arrivals.report(lease, at(2_499)), None);
         assert!(arrivals.report(lease, at(2_600)).unwrap().heard.is_empty());
-    }
-
-    #[test]
-    fn pulses_between_the_pieces_of_a_large_message_do_not_hide_the_transfer() {
-        let lease = Duration::from_millis(1_000);
-        let at = |ms| Instant::ZERO + Duration::from_millis(ms);
-        let mut arrivals = Arrivals::default();
-        arrivals.record(NodeId(1), Arrival::Piece, at(100));
-        arrivals.record(NodeId(1), Arrival::Message, at(900));
-        let mut partial = |ms| arrivals.report(lease, at(ms)).unwrap().partial;
-        assert_eq!(partial(1_000), [NodeId(1)].into());
-        assert_eq!(partial(1_500), [].into());
     }
 }

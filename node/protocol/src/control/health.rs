@@ -240,7 +240,7 @@ impl Leader {
     }
 
     /// The node's latest report, unless several later ones are missing.
-    fn link_report(&self, turn: &Turn, node: NodeId) -> Option<&LinkReport> {
+    pub(super) fn link_report(&self, turn: &Turn, node: NodeId) -> Option<&LinkReport> {
         let (report, at) = self.nodes.status(node)?.links()?;
         let max_age = turn.tables.settings().lease().scale(2, 1);
         (turn.now.since(at) <= max_age).then_some(report)

@@ -35,10 +35,11 @@ use super::failover::Failover;
 use super::leader::Leader;
 use super::message::SealRequest;
 use super::turn::Turn;
+use crate::detector::Liveness;
 use crate::tables::ShardRow;
 use crate::time::{Duration, Instant};
 use std::collections::BTreeMap;
-use understudy_proto::ids::{CopyId, Epoch, NodeId, ShardId};
+use understudy_proto::ids::{CopyId, Epoch, NodeId, ProcessId, ShardId};
 
 /// Doublings of the wait: at last about an hour and a half.
 const DOUBLINGS_MAX: u32 = 10;
@@ -49,16 +50,31 @@ const PROBE_SLACK: Duration = Duration::from_millis(1_000);
 #[derive(Debug, Default)]
 pub(super) struct Probes {
     sent: BTreeMap<NodeId, Instant>,
-    responded: BTreeMap<NodeId, Instant>,
+    responded: BTreeMap<NodeId, Responses>,
+}
+
+/// The first and the last response of a node's current process.
+#[derive(Clone, Copy, Debug)]
+struct Responses {
+    process: ProcessId,
+    first: Instant,
+    last: Instant,
 }
 
 impl Probes {
-    pub(super) fn on_response(&mut self, from: NodeId, now: Instant) {
-        self.responded.insert(from, now);
+    pub(super) fn on_response(&mut self, process: ProcessId, now: Instant) {
+        let first = self.of(process).map_or(now, |responses| responses.first);
+        let responses = Responses {
+            process,
+            first,
+            last: now,
+        };
+        self.responded.insert(process.node, responses);
     }
 
-    fn has_responded(&self, node: NodeId, since: Instant) -> bool {
-        self.responded.get(&node).is_some_and(|at| *at >= since)
+    fn of(&self, process: ProcessId) -> Option<Responses> {
+        let responses = self.responded.get(&process.node).copied();
+        responses.filter(|responses| responses.process == process)
     }
 }
 
@@ -83,15 +99,32 @@ impl Leader {
         {
             return;
         }
+        // A secondary that has lost only the managers may still replicate, and its last report says nothing about that.
+        let mut unobserved = row
+            .secondaries
+            .iter()
+            .filter(|copy| self.liveness(turn, copy.node) != Liveness::Alive);
+        let at_primary = self.link_report(turn, primary.node);
+        if unobserved.any(|copy| at_primary.is_none_or(|report| report.heard.contains(&copy.node)))
+        {
+            return;
+        }
         let successors = self.successors(turn, shard, row, &followers);
         if successors.is_empty() {
             return;
         }
         row.full_copies().for_each(|copy| self.probe(turn, copy));
-        let probes = &self.health.probes;
-        let responds = |copy: &CopyId| probes.has_responded(copy.node, checked - PROBE_SLACK);
+        let responses = |copy: &CopyId| {
+            let responses = self.health.probes.of(turn.tables.process_of(*copy)?);
+            responses.filter(|responses| responses.last >= checked - PROBE_SLACK)
+        };
+        let responds = |copy: &CopyId| responses(copy).is_some();
+        // A witness refuses seals for the longest lease after the start of its process.
+        let grace = turn.tables.settings().lease_ever;
+        let can_promise =
+            |copy: &CopyId| responses(copy).is_some_and(|it| turn.now.since(it.first) >= grace);
         let lease_can_end = row.witnesses.is_empty()
-            || row.witnesses.iter().any(responds)
+            || row.witnesses.iter().any(can_promise)
             || responds(&primary.copy());
         if !lease_can_end || !successors.iter().any(responds) {
             return;
@@ -134,7 +167,15 @@ impl Leader {
         followers: &[CopyId],
     ) -> Vec<CopyId> {
         let position = |copy: &CopyId| self.nodes.report(shard, *copy).map(|report| report.last);
-        let positions: Option<Vec<_>> = row.secondaries.iter().map(position).collect();
+        let exists = |copy: &&CopyId| {
+            turn.tables.process_of(**copy).is_some() && !turn.tables.is_lost(**copy)
+        };
+        let positions: Option<Vec<_>> = row
+            .secondaries
+            .iter()
+            .filter(exists)
+            .map(position)
+            .collect();
         let Some(furthest) = positions.into_iter().flatten().max() else {
             return Vec::new();
         };
@@ -152,7 +193,8 @@ impl Leader {
         followers.iter().filter(fits).copied().collect()
     }
 
-    /// Whether the failover replaces an isolated primary, and one of the `unsealed` secondaries has more than every sealed one.
+    /// Whether the failover replaces an isolated primary, and one of the `unsealed` secondaries has more than every sealed one. The
+    /// wait for that secondary ends when the old primary becomes a candidate again.
     pub(super) fn lacks_best_successor(
         &self,
         turn: &Turn,

@@ -129,7 +129,7 @@ pub struct Link {
 pub struct LinkReport {
     /// The nodes from which any bytes have arrived.
     pub heard: BTreeSet<NodeId>,
-    /// The nodes of `heard` from which a large message is in transit.
+    /// Those of `heard` from which no complete message has arrived: a large one is in transit.
     pub partial: BTreeSet<NodeId>,
 }
 

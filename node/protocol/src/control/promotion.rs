@@ -51,7 +51,7 @@ impl Leader {
     }
 
     pub(super) fn on_seal_answer(&mut self, turn: &mut Turn, answer: SealAnswer) {
-        self.health.probes.on_response(answer.from.node, turn.now);
+        self.health.probes.on_response(answer.from, turn.now);
         for (seal, outcome) in answer.seals {
             self.on_seal(turn, answer.from, seal, outcome);
         }
@@ -208,14 +208,15 @@ impl Leader {
         let slower = row.promotable();
         let slower = slower.filter(|c| failover.is_open(*c) && self.is_reachable(turn, *c));
         let slower: Vec<CopyId> = slower.collect();
+        if self.lacks_best_successor(turn, shard, failover, row, &slower) {
+            return true;
+        }
         let wait = turn.tables.settings().slower_candidates_wait;
         // The target of a hand-over has everything. Without it the shard would go back to where it is to leave.
-        let lacks_target = failover.preferred().is_some_and(|it| slower.contains(&it));
-        let wait =
-            match lacks_target || self.lacks_best_successor(turn, shard, failover, row, &slower) {
-                true => wait.max(turn.settings.hand_over_limit),
-                false => wait,
-            };
+        let wait = match failover.preferred() {
+            Some(target) if slower.contains(&target) => wait.max(turn.settings.hand_over_limit),
+            _ => wait,
+        };
         let waited = failover.first_sealed().map(|at| turn.now.since(at));
         !slower.is_empty() && waited < Some(wait)
     }

@@ -71,7 +71,6 @@ struct MeterState {
     /// Known from the first accepted batch on. The bytes of a refused sender never count.
     sender: Option<NodeId>,
     bytes_recorded: Instant,
-    piece_recorded: Instant,
     message_recorded: Instant,
 }
 
@@ -90,7 +89,6 @@ impl StreamMeter {
         };
         let recorded = match arrival {
             Arrival::Bytes => &mut state.bytes_recorded,
-            Arrival::Piece => &mut state.piece_recorded,
             Arrival::Message => &mut state.message_recorded,
         };
         if now.since(*recorded) >= RECORD_INTERVAL {

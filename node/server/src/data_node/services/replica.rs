@@ -101,10 +101,8 @@ impl Incoming {
         self.node.others_that_stop.heard(from.node, stage);
         let mut messages = Vec::with_capacity(batch.messages.len());
         let mut taken = Ok(());
-        let mut has_piece = false;
         for sent in batch.messages {
             let whole = self.joiner.join(sent);
-            has_piece |= matches!(whole, Ok(None));
             match whole.and_then(|whole| whole.map(|it| peer::decode(from, it)).transpose()) {
                 Ok(message) => messages.extend(message),
                 Err(why) => {
@@ -114,12 +112,9 @@ impl Incoming {
             }
         }
         if let Some(meter) = &self.meter {
-            let arrival = if has_piece {
-                Arrival::Piece
-            } else if messages.is_empty() {
-                Arrival::Bytes
-            } else {
-                Arrival::Message
+            let arrival = match messages.is_empty() {
+                true => Arrival::Bytes,
+                false => Arrival::Message,
             };
             meter.on_batch(from.node, arrival);
         }

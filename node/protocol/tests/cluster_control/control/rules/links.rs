@@ -13,9 +13,11 @@ struct Cluster {
     slow: BTreeSet<(u64, u64)>,
     /// Nodes whose internal port the leader does not reach.
     unsealable: BTreeSet<u64>,
-    /// Nodes whose seals take half a second.
+    /// Nodes whose seals take two seconds, like those of a witness that has just confirmed a lease.
     slow_to_seal: BTreeSet<u64>,
     delayed_seals: Vec<(Instant, SealRequest)>,
+    /// Nodes that replicate, but whose heartbeats do not reach the leader.
+    mute: BTreeSet<u64>,
     /// Nodes of a version without link reports.
     old: BTreeSet<u64>,
     /// Nodes that store nothing from their primaries, although messages arrive.
@@ -50,6 +52,7 @@ impl Cluster {
             unsealable: BTreeSet::new(),
             slow_to_seal: BTreeSet::new(),
             delayed_seals: Vec::new(),
+            mute: BTreeSet::new(),
             old: BTreeSet::new(),
             stuck: BTreeSet::new(),
             staging: BTreeSet::new(),
@@ -86,6 +89,14 @@ impl Cluster {
         self.broken.extend(others.map(|other| (node, *other)));
     }
 
+    fn set_lease(&mut self, ms: u64) {
+        self.harness.apply(Command::SetSettings(SettingsChange {
+            lease: Some(Duration::from_millis(ms)),
+            ..SettingsChange::default()
+        }));
+        self.run(1);
+    }
+
     fn repair(&mut self) {
         self.broken.clear();
         self.unsealable.clear();
@@ -102,7 +113,9 @@ impl Cluster {
             }
             let traffic = self.replicate();
             for node in self.nodes.clone() {
-                self.beat(node, &traffic);
+                if !self.mute.contains(&node) {
+                    self.beat(node, &traffic);
+                }
             }
             self.deliver(Input::Tick { wall_ms: 0 });
         }
@@ -189,7 +202,7 @@ impl Cluster {
         for action in self.harness.step(input) {
             match action {
                 Action::Seal(request) if self.slow_to_seal.contains(&request.to.node.0) => {
-                    let due = self.harness.now + Duration::from_millis(500);
+                    let due = self.harness.now + Duration::from_millis(2_000);
                     self.delayed_seals.push((due, request));
                 }
                 Action::Seal(request) => self.seal(request),
@@ -380,19 +393,55 @@ fn the_most_advanced_secondary_replaces_an_isolated_primary_although_it_is_slow_
 #[test]
 fn pulses_at_the_pace_of_a_lease_that_was_just_shortened_cause_no_failover() {
     let mut cluster = Cluster::new(3, 1, 3);
-    for lease in [20_000, 1_000] {
-        cluster.harness.apply(Command::SetSettings(SettingsChange {
-            lease: Some(Duration::from_millis(lease)),
-            ..SettingsChange::default()
-        }));
-        cluster.run(1);
-    }
+    cluster.set_lease(20_000);
+    cluster.set_lease(1_000);
     // The primary's next pulses are due in half of the old lease.
     cluster.block_outgoing(1);
     cluster.run(10);
     cluster.repair();
     cluster.run(20);
     cluster.assert_no_failover();
+}
+
+#[test]
+fn a_primary_stays_while_it_replicates_to_a_node_that_has_lost_the_managers() {
+    let mut cluster = Cluster::new(4, 1, 4);
+    cluster.mute.insert(4);
+    cluster.broken.extend([(1, 2), (1, 3)]);
+    cluster.run(20);
+    cluster.assert_no_failover();
+}
+
+#[test]
+fn the_replaced_store_of_a_secondary_does_not_keep_an_isolated_primary() {
+    let mut cluster = Cluster::new(4, 1, 4);
+    cluster.block_outgoing(1);
+    cluster.nodes = vec![1, 2, 3];
+    cluster.run(2);
+    cluster.harness.register_as(Registration {
+        name: "n4".to_string(),
+        store: StoreId(44),
+        launch: LaunchId("with an empty disk".to_string()),
+        ..Registration::default()
+    });
+    assert_eq!(cluster.harness.process(4).copy().store, StoreId(44));
+    cluster.harness.lead();
+    cluster.run(20);
+    assert_eq!(cluster.row().epoch, Epoch(2));
+}
+
+#[test]
+fn no_failover_begins_before_the_witnesses_have_run_for_the_longest_lease() {
+    let mut cluster = Cluster::new(3, 1, 3);
+    assert!(!cluster.row().witnesses.is_empty());
+    cluster.set_lease(30_000);
+    cluster.set_lease(1_000);
+    cluster.run(40);
+    cluster.block_port(1);
+    cluster.run(30);
+    cluster.assert_no_failover();
+    cluster.run(15);
+    assert_eq!(cluster.row().epoch, Epoch(2));
 }
 
 #[test]
