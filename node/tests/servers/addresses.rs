@@ -283,12 +283,6 @@ async fn a_pinned_id_selects_the_cluster(id: ClusterId, ours: &Cluster, theirs: 
         subscription.settings(with_deadline(SHORT)).start().await
     };
     failure_with("cluster id mismatch", subscribe).await;
-
-    let cache = tempfile::tempdir().unwrap();
-    let from_theirs = || Subscription::to("shop", [&theirs.manager]).cache(cache.path());
-    from_theirs().start().await.unwrap().leave().await;
-    let with_their_cache = async || from_theirs().cluster_id(Some(id)).start().await;
-    failure_with("the cache holds data of cluster", with_their_cache).await;
 }
 
 async fn a_header_pins_the_cluster_over_http(id: ClusterId, ours: SocketAddr, theirs: SocketAddr) {
@@ -321,8 +315,9 @@ async fn a_subscriber_follows_only_the_cluster_of_its_cache(
     created.unwrap();
     client.namespace("config").put("k", "v").await.unwrap();
     let cache = tempfile::tempdir().unwrap();
-    let start = async |endpoints: &[&String]| loop {
+    let start = async |endpoints: &[&String], pinned: Option<ClusterId>| loop {
         let subscription = Subscription::to("config", endpoints).cache(cache.path());
+        let subscription = subscription.cluster_id(pinned);
         match subscription.settings(settings()).fresh().start().await {
             // The thread of the previous subscriber unlocks the cache shortly after `leave` returns.
             Err(error)
@@ -335,13 +330,18 @@ async fn a_subscriber_follows_only_the_cluster_of_its_cache(
             started => break started,
         }
     };
-    start(&[&ours.manager]).await.unwrap().leave().await;
-    let subscriber = start(&[&theirs.manager, &ours.manager]).await.unwrap();
+    start(&[&ours.manager], None).await.unwrap().leave().await;
+    let subscriber = start(&[&theirs.manager, &ours.manager], None)
+        .await
+        .unwrap();
     assert_eq!(subscriber.get("k").unwrap().unwrap(), "v");
     subscriber.leave().await;
-    let error = start(&[&theirs.manager]).await.unwrap_err();
+    let error = start(&[&theirs.manager], None).await.unwrap_err();
     assert_eq!(error.class(), Class::Refused, "{error}");
     assert!(error.to_string().contains("cache"), "{error}");
+    let another = ClusterId::from_slice(&[7; 16]);
+    let error = start(&[&ours.manager], another).await.unwrap_err();
+    assert!(error.to_string().contains("is pinned"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
