@@ -21,6 +21,7 @@
 //!
 //! A failover interrupts the shard and hides the tail. So the leader begins one only if
 //!
+//! - the namespace keeps orphans. With the policy `discard` the failover would destroy writes that the repaired link would replicate;
 //! - a candidate has another running copy to replicate to, and no link between the two is known to be broken. This also prevents
 //!   ping-pong, because the links of each isolated primary are remembered as broken (`outages.rs`);
 //! - every secondary has reported its position, even one that is down, and that candidate has everything that any of them has. So only
@@ -36,6 +37,7 @@ use super::leader::Leader;
 use super::message::SealRequest;
 use super::turn::Turn;
 use crate::detector::Liveness;
+use crate::policy::ConflictPolicy;
 use crate::tables::ShardRow;
 use crate::time::{Duration, Instant};
 use std::collections::BTreeMap;
@@ -90,6 +92,11 @@ impl Leader {
         let Some(primary) = row.primary.filter(|_| !row.is_in_sync()) else {
             return;
         };
+        let namespace = turn.tables.namespace(row.namespace);
+        if namespace.is_none_or(|namespace| namespace.settings.conflicts == ConflictPolicy::Discard)
+        {
+            return;
+        }
         let followers = row.copies().filter(|copy| {
             *copy != primary.copy() && !row.leaving.contains(copy) && self.is_running(turn, *copy)
         });
@@ -194,7 +201,7 @@ impl Leader {
     }
 
     /// Whether the failover replaces an isolated primary, and one of the `unsealed` secondaries has more than every sealed one. The
-    /// wait for that secondary ends when the old primary becomes a candidate again.
+    /// wait for that secondary ends when it stops responding, or when the old primary becomes a candidate again.
     pub(super) fn lacks_best_successor(
         &self,
         turn: &Turn,
@@ -211,7 +218,16 @@ impl Leader {
             .iter()
             .filter_map(|copy| failover.sealed(*copy))
             .max();
-        let unsealed = unsealed.iter().filter(|copy| row.is_secondary(**copy));
+        let responds = |copy: &CopyId| {
+            let responses = turn
+                .tables
+                .process_of(*copy)
+                .and_then(|process| self.health.probes.of(process));
+            responses.is_some_and(|responses| turn.now.since(responses.last) <= PROBE_SLACK)
+        };
+        let unsealed = unsealed
+            .iter()
+            .filter(|copy| row.is_secondary(**copy) && responds(copy));
         let mut reports = unsealed.filter_map(|copy| self.nodes.report(shard, *copy));
         reports.any(|report| Some(report.last) > sealed)
     }

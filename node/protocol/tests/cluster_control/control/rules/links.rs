@@ -2,6 +2,7 @@
 
 use super::*;
 use understudy_protocol::control::DegradationCause::{self, LinkBroken, NoProgress};
+use understudy_protocol::policy::ConflictPolicy;
 
 /// A leader, and nodes whose reports follow from the state of the links between them.
 struct Cluster {
@@ -442,6 +443,37 @@ fn no_failover_begins_before_the_witnesses_have_run_for_the_longest_lease() {
     cluster.assert_no_failover();
     cluster.run(15);
     assert_eq!(cluster.row().epoch, Epoch(2));
+}
+
+#[test]
+fn an_isolated_primary_stays_if_a_failover_would_discard_its_writes() {
+    let settings = NamespaceSettings {
+        conflicts: ConflictPolicy::Discard,
+        ..NamespaceSettings::default()
+    };
+    let mut cluster = Cluster::with(3, 1, settings);
+    cluster.block_outgoing(1);
+    cluster.run(60);
+    assert_eq!(cluster.degraded().len(), 2);
+    cluster.assert_no_failover();
+}
+
+#[test]
+fn the_leader_does_not_wait_for_a_successor_that_has_stopped_responding() {
+    let mut cluster = Cluster::new(3, 1, 3);
+    cluster.writes = true;
+    cluster.broken.insert((1, 2));
+    cluster.run(5);
+    cluster.slow_to_seal.insert(3);
+    cluster.block_outgoing(1);
+    for _ in 0..20 {
+        if cluster.row().begun.is_none() {
+            cluster.run(1);
+        }
+    }
+    cluster.unsealable.insert(3);
+    cluster.run(2);
+    assert_eq!(cluster.harness.primary(S1), 2);
 }
 
 #[test]
