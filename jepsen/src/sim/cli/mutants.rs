@@ -63,14 +63,7 @@ impl Mutants {
 /// Seeds that showed mistakes for which a search from the first one on takes long. They are tried first; when one shows its mistake no
 /// more, the search finds another.
 const CAUGHT_BY: &[(Mutant, u64)] = &[
-    (Mutant::GrantWithoutQuorum, 67),
-    (Mutant::CountLeaseFromAnswer, 466),
-    (Mutant::GraceNotFromStart, 291),
-    (Mutant::AnswerBeaconAfterPromise, 67),
     (Mutant::LeaselessBeaconResets, 186),
-    (Mutant::ExitReportOfAnotherIncarnation, 86),
-    (Mutant::DiscardInSilence, 76),
-    (Mutant::OperationWhileRebuilding, 33),
     (Mutant::JudgeMembersByOwnCommit, 393),
     (Mutant::CountWhatIsStaged, 100),
     (Mutant::PlaceOnLostStores, 68),

@@ -12,7 +12,6 @@ mod stream;
 mod subscriber;
 
 pub use faults::faults;
-pub use mistakes::follows_what_is_committed;
 
 use super::env::Env;
 use super::event::{Event, Packet};

@@ -10,14 +10,13 @@ use crate::dice::{Dice, Purpose};
 use crate::sim::env::Env;
 use crate::sim::event::{Event, FollowAnswer, FollowRequest, Packet};
 use crate::sim::network::Endpoint;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use understudy_client::subscriber::machine::{Action, Machine, Offer, Saved};
 use understudy_client::subscriber::relay::RelayState;
 use understudy_proto::scope::Scope;
-use understudy_proto::{LogPosition, ShardId, SubscriberId};
+use understudy_proto::{LogPosition, ShardId};
 use understudy_protocol::feed::{Decided, Offer as _, Waiting};
-use understudy_protocol::shard::subscriber_call::{ConsentAnswer, SubscriberRequest};
 
 const TICK_US: (u64, u64) = (10_000, 50_000);
 /// The chance per tick that the relay loses its upstream connection for a while.
@@ -41,8 +40,6 @@ pub struct Relay {
     requests: u64,
     /// Requests up to this number were sent from an earlier state or process, so their responses are ignored.
     outdated: u64,
-    /// The subscribers that have ever sent a request.
-    served: BTreeSet<usize>,
     alone_until_us: u64,
     calm: bool,
 }
@@ -73,7 +70,6 @@ impl Relay {
             disk: Saved::default(),
             requests: 0,
             outdated: 0,
-            served: BTreeSet::new(),
             alone_until_us: 0,
             calm: false,
         }
@@ -151,9 +147,6 @@ impl Relay {
             Some((at, applied)) => self.on_outcome(at, applied, env),
             None => self.on_state(answer, env),
         }
-        if mistakes::a_relay_answers_itself() {
-            self.accept_for_others(env);
-        }
     }
 
     /// The update that the relay has stored was decided.
@@ -220,30 +213,10 @@ impl Relay {
         }
     }
 
-    fn accept_for_others(&mut self, env: &mut Env) {
-        for offer in &self.process.open {
-            let (update, opened) = offer.name();
-            for subscriber in &self.served {
-                let asks = SubscriberRequest::Answer(ConsentAnswer {
-                    subscriber: SubscriberId(*subscriber as u128 + 1),
-                    update,
-                    opened,
-                    refusal: None,
-                });
-                let (from, shard) = (Endpoint::Relay(self.number), self.shard);
-                let node = Endpoint::Node(self.dice.index(self.nodes));
-                env.send(from, node, Packet::Subscriber { shard, asks });
-            }
-        }
-    }
-
     // ---- subscribers and later relays
 
     /// A subscriber that cannot be served gets no response, and tries another server later.
     pub fn on_follow(&mut self, from: Endpoint, request: FollowRequest, env: &mut Env) {
-        if let Endpoint::Subscriber(subscriber) = from {
-            self.served.insert(subscriber);
-        }
         if let Some(answer) = self.process.serve(from, request) {
             env.send(self.endpoint(), from, Packet::Followed(Box::new(answer)));
         }

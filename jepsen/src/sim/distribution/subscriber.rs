@@ -2,7 +2,7 @@
 //!
 //! It asks a node for what is new, again and again; so whatever is lost is asked for once more.
 
-use super::{DistributionEvent, Values, check_state, draw_scope, mistakes, report_breach};
+use super::{DistributionEvent, Values, check_state, draw_scope, report_breach};
 use crate::dice::{Dice, Purpose};
 use crate::sim::env::Env;
 use crate::sim::event::{Event, FollowAnswer, FollowRequest, Packet};
@@ -47,9 +47,6 @@ pub struct Subscriber {
     /// What it said to open updates, by who opened them.
     answers: BTreeMap<(RequestId, LogPosition), Option<String>>,
     accepted: Option<(RequestId, LogPosition)>,
-    /// What its application was asked about last, and the open update that this is, if it is one.
-    checked: State<Values>,
-    offered: Option<(RequestId, LogPosition)>,
     /// The newest state that its application saw.
     shown: LogPosition,
     node: usize,
@@ -88,8 +85,6 @@ impl Subscriber {
             keeping: false,
             answers: BTreeMap::new(),
             accepted: None,
-            checked: State::default(),
-            offered: None,
             shown: LogPosition::ZERO,
             node: dice.index(nodes),
             primary: dice.index(nodes),
@@ -119,8 +114,7 @@ impl Subscriber {
         self.answers.clear();
         self.accepted = None;
         self.next_report_us = 0;
-        let mut saved = self.disk.clone();
-        saved.scope = mistakes::scope_of_cache(saved.scope, &self.scope);
+        let saved = self.disk.clone();
         self.machine = Machine::new(self.scope.clone(), saved);
         let (number, prefixes) = (self.number + 1, self.scope.prefixes());
         env.note(format_args!("u{number} STARTS for {prefixes:?}"));
@@ -284,8 +278,7 @@ impl Subscriber {
             let accepted = self.accepted.take();
             let (update, opened) = accepted.expect("it asked for the outcome");
             self.answers.remove(&(update, opened));
-            let takes_effect = mistakes::takes_effect(applied);
-            let action = self.machine.settled(update, through, takes_effect);
+            let action = self.machine.settled(update, through, applied);
             return self.act(action.expect("it was accepted here"), env);
         }
         self.answers.retain(|said, _| open.contains(said));
@@ -301,7 +294,6 @@ impl Subscriber {
         for offer in answer.open {
             let name = (offer.update, offer.opened);
             if !self.answers.contains_key(&name) {
-                self.offered = Some(name);
                 let action = self.machine.offered(offer);
                 return self.act(action.expect("it has the state before it"), env);
             }
@@ -331,10 +323,9 @@ impl Subscriber {
             match next {
                 Action::Check(state) => {
                     let verdict = self.judge(&state);
-                    self.checked = state;
                     action = Some(self.machine.checked(verdict));
                 }
-                Action::Keep(mark) => self.keep(mark, env),
+                Action::Keep(_) => self.keep(env),
                 Action::Show(state) => self.show(&state, env),
                 Action::Answer {
                     update,
@@ -368,12 +359,7 @@ impl Subscriber {
         }
     }
 
-    fn keep(&mut self, mark: Mark, env: &mut Env) {
-        if let (Mark::Offer { .. }, Some((update, opened))) = (mark, self.offered)
-            && mistakes::accepts_before_it_is_kept()
-        {
-            self.answer(update, opened, None, env);
-        }
+    fn keep(&mut self, env: &mut Env) {
         self.keeping = true;
         let delay = self.dice.between(200, 30_000);
         let (subscriber, run) = (self.number, self.run);
@@ -389,10 +375,6 @@ impl Subscriber {
         self.disk = self.machine.saved().clone();
         if let Some(Action::Answer { opened, .. }) = &action {
             env.invariants.on_accepted(self.shard, *opened, self.id);
-            if mistakes::shows_what_is_open() {
-                let open = self.checked.clone();
-                self.show(&open, env);
-            }
         }
         self.act(action, env);
     }

@@ -4,7 +4,7 @@
 use super::calls::PendingCall;
 use super::platform::{Leases, Platform, context};
 use super::running::Running;
-use crate::sim::distribution::{Values, follows_what_is_committed};
+use crate::sim::distribution::Values;
 use crate::sim::event::{FollowAnswer, FollowRequest, Packet};
 use crate::sim::network::Endpoint;
 use bytes::Bytes;
@@ -68,8 +68,7 @@ impl Running {
             // The disk has more than the copy knows of.
             return None;
         }
-        let mut view = replica.log_view();
-        view.durable = follows_what_is_committed(view.durable, replica.report().durable);
+        let view = replica.log_view();
         let reader = Reader {
             running: self,
             replica,

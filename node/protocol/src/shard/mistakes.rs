@@ -1,18 +1,15 @@
-//! Mistakes that can be built in here on purpose, see [`crate::mutant`]: every function gives back its first argument, what is
-//! right, unless its mistake is made.
+//! Mutant hooks for message handling, forwarding and reads (see [`crate::mutant`]).
+//! Each hook returns its first argument, the correct value, unless its mutant is active.
 
-use super::effect::{Context, Effect};
-use super::local::LocalCopy;
-use super::message::Message;
 use super::role::Role;
 use crate::mutant::Mutant;
 use crate::time::Instant;
-use understudy_proto::{LogPosition, NodeId};
+use understudy_proto::LogPosition;
 
-/// Whether the refusal of a repeated call says nothing of its client.
+/// Returns whether the refusal of a repeated call is unrelated to the client id.
 // in forwarding.rs: if `!needs_another_id(&refusal)` {
-pub fn keeps_its_reason(keeps: bool) -> bool {
-    keeps || Mutant::ExpiredMeansNotRun.on()
+pub fn is_refusal_unchanged(is_unchanged: bool) -> bool {
+    is_unchanged || Mutant::ExpiredMeansNotRun.on()
 }
 
 // in forwarding.rs: failure.for_this_attempt(`may_have_run`)
@@ -26,25 +23,8 @@ pub fn is_below_promise(is_below: bool) -> bool {
     is_below && !Mutant::SkipEpochCheck.on()
 }
 
-/// A message below the promise is refused, and gets nothing else.
-// in replica.rs: if !matches!(`message; local, context, from, out`, Message::Reject(_)) {
-pub fn refused(
-    message: Message,
-    local: &mut LocalCopy,
-    context: &Context<'_>,
-    from: NodeId,
-    out: &mut Vec<Effect>,
-) -> Message {
-    if let Message::Pulse(pulse) = &message
-        && Mutant::AnswerBeaconAfterPromise.on()
-    {
-        local.answer_unfollowed(context, from, pulse, out);
-    }
-    message
-}
-
 // in replica.rs: (AssignedRole::FormerProcess, _) => { self.become_idle(out); self.next_ask = `context.now; &mut self.role, || Role::Primary(Box::new(super::primary::mistakes::resumed(&self.local, context, epoch)))`;
-pub fn asks_after_restart(
+pub fn on_primary_restart(
     now: Instant,
     role: &mut Role,
     primary: impl FnOnce() -> Role,
@@ -53,11 +33,6 @@ pub fn asks_after_restart(
         *role = primary();
     }
     now
-}
-
-// in role.rs: serves: `is_leased; self.serving().is_some()`,
-pub fn serves_bounded_reads(is_leased: bool, is_serving: bool) -> bool {
-    is_leased || (is_serving && Mutant::BoundedWithoutLease.on())
 }
 
 // in reads.rs: Freshness::Session(tokens) => `decide_session(local, view, tokens); ReadDecision::Answer { as_primary: false }`,

@@ -1,9 +1,9 @@
-//! Mistakes that can be built in on purpose, see [`crate::mutant`], as far as a store would notice them itself.
+//! A mutant hook (see [`crate::mutant`]) that disables an assertion of the test store, so that the invariants must detect the mutant.
 
 use crate::mutant::Mutant;
 
-/// Whether a batch puts the dedup entries that its records tell. Others have to notice where it does not.
+/// Returns whether a batch writes the dedup entries that its records imply.
 // in store.rs: !appends || `put == told`,
-pub fn puts_what_is_told(puts: bool) -> bool {
-    puts || Mutant::ForgetDedupEntry.on() || Mutant::EachCopyForgetsByItself.on()
+pub fn has_expected_entries(has_entries: bool) -> bool {
+    has_entries || Mutant::ForgetDedupEntry.on()
 }

@@ -1,16 +1,15 @@
-//! Each mistake in the `mistakes.rs` of this package finds the rule that it breaks. So who changes a rule learns of it without building
-//! mistakes in.
+//! Checks that the quotation above each mutant hook still matches the source, without building the feature `mutants`.
 
 mod weave;
 
 use std::path::Path;
 
 #[test]
-fn every_mistake_finds_its_rule() {
+fn every_hook_matches_the_source() {
     let sources = weave::with_mistakes(Path::new("src")).unwrap_or_else(|problem| {
-        panic!("tell the mistake anew where it takes effect, in the comment above its function:\n{problem}")
+        panic!("update the quotation above these hooks in mistakes.rs:\n{problem}")
     });
     let calls = |text: &String| text.matches("::mistakes::").count();
     let calls: usize = sources.values().map(calls).sum();
-    assert!(calls > 50, "the comments were not found");
+    assert!(calls > 30, "the hooks were not found");
 }

@@ -1,60 +1,63 @@
-//! Builds mistakes into a copy of the sources (see `src/mutant.rs`).
+//! Inserts calls of the mutant hooks into a copy of the sources (see `src/mutant.rs`).
 //!
-//! Each function of a `mistakes.rs` says above itself where it takes effect: the file, and a piece of it that stands there once, with
-//! the expression in backticks that passes through the function. Spaces and line ends do not count. What the function needs besides
-//! follows after a semicolon, and `||` before the expression hands it over unevaluated.
+//! A comment above each hook in a `mistakes.rs` names a file, and quotes text that occurs exactly once in it, ignoring whitespace. The
+//! hook wraps the expression in backticks. Further arguments follow after a semicolon, and a leading `||` passes the expression as a closure.
 //!
-//!     // in write.rs: let (reason, why) = if `context.now >= write.deadline` {
-//!     pub fn deadline_passed(passed: bool) -> bool {
+//!     // in write.rs: if `context.now >= write.deadline` {
+//!     pub fn is_past_deadline(passed: bool) -> bool {
+
+#![allow(clippy::disallowed_methods)] // Build scripts and tests may read files.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// One place at which a mistake takes effect.
-struct Place {
+/// One call site of a hook.
+struct Hook {
     file: PathBuf,
     before: String,
     expression: String,
     after: String,
-    /// `||`, or nothing.
+    /// `||` if the expression is passed as a closure, otherwise empty.
     lazy: &'static str,
-    /// Further arguments of the function.
-    more: String,
-    /// Its path in the crate.
+    /// The hook's further arguments, with a leading comma.
+    arguments: String,
+    /// The hook's path in the crate.
     function: String,
 }
 
-/// The sources in `src` with all mistakes, by their paths.
+/// Returns the files below `src` by path, with all hook calls inserted.
 ///
 /// # Errors
-/// Says which places are not in the sources as the mistakes describe them.
+/// Lists the quotations that do not occur exactly once.
 pub fn with_mistakes(src: &Path) -> Result<BTreeMap<PathBuf, String>, String> {
     let mut sources = BTreeMap::new();
-    read_folder(src, &mut sources);
+    read_sources(src, &mut sources);
     let mut insertions: BTreeMap<PathBuf, Vec<(usize, String)>> = BTreeMap::new();
-    let mut wrong = Vec::new();
-    for place in all_places(&sources, src)? {
-        let text = sources.get(&place.file).map_or("", String::as_str);
-        match find(text, &place) {
+    let mut errors = Vec::new();
+    for hook in all_hooks(&sources, src)? {
+        let text = sources.get(&hook.file).map_or("", String::as_str);
+        match find(text, &hook) {
             Ok((start, end)) => {
-                let into = insertions.entry(place.file).or_default();
-                into.push((start, format!("{}({}", place.function, place.lazy)));
-                into.push((end, format!("{})", place.more)));
+                let into = insertions.entry(hook.file).or_default();
+                into.push((start, format!("{}({}", hook.function, hook.lazy)));
+                into.push((end, format!("{})", hook.arguments)));
             }
-            Err(times) => wrong.push(format!(
-                "{}: `{}` stands {times} times in {}",
-                place.function,
-                [place.before, place.expression, place.after].concat(),
-                place.file.display()
+            Err(times) => errors.push(format!(
+                "{}: `{}` occurs {times} times in {}",
+                hook.function,
+                [hook.before, hook.expression, hook.after].concat(),
+                hook.file.display()
             )),
         }
     }
-    if !wrong.is_empty() {
-        return Err(wrong.join("\n"));
+    if !errors.is_empty() {
+        return Err(errors.join("\n"));
     }
     for (file, mut insertions) in insertions {
-        let text = sources.get_mut(&file).expect("it was found there");
+        let text = sources
+            .get_mut(&file)
+            .expect("the quotation matched in this file");
         insertions.sort_by_key(|(at, _)| *at);
         for (at, inserted) in insertions.into_iter().rev() {
             text.insert_str(at, &inserted);
@@ -63,11 +66,11 @@ pub fn with_mistakes(src: &Path) -> Result<BTreeMap<PathBuf, String>, String> {
     Ok(sources)
 }
 
-fn read_folder(folder: &Path, sources: &mut BTreeMap<PathBuf, String>) {
-    for entry in fs::read_dir(folder).expect("the sources can be read") {
+fn read_sources(dir: &Path, sources: &mut BTreeMap<PathBuf, String>) {
+    for entry in fs::read_dir(dir).expect("the sources can be read") {
         let path = entry.expect("the sources can be read").path();
         if path.is_dir() {
-            read_folder(&path, sources);
+            read_sources(&path, sources);
         } else {
             let text = fs::read_to_string(&path).expect("sources are text");
             sources.insert(path, text);
@@ -75,62 +78,63 @@ fn read_folder(folder: &Path, sources: &mut BTreeMap<PathBuf, String>) {
     }
 }
 
-fn all_places(sources: &BTreeMap<PathBuf, String>, src: &Path) -> Result<Vec<Place>, String> {
-    let mut places = Vec::new();
+fn all_hooks(sources: &BTreeMap<PathBuf, String>, src: &Path) -> Result<Vec<Hook>, String> {
+    let mut hooks = Vec::new();
     let lists = sources.iter().filter(|(p, _)| p.ends_with("mistakes.rs"));
     for (path, text) in lists {
-        let folder = path.parent().expect("it is in a folder");
-        let module = folder.strip_prefix(src).expect("it is below src");
+        let dir = path.parent().expect("a file has a parent");
+        let module = dir.strip_prefix(src).expect("the file is below src");
         let module: Vec<_> = module.iter().map(|name| name.to_string_lossy()).collect();
         let module = format!("crate::{}::mistakes", module.join("::"));
-        let mut waiting = Vec::new();
+        let mut pending = Vec::new();
         for line in text.lines() {
-            if let Some(told) = line.strip_prefix("// in ") {
-                let place = parse(folder, told);
-                waiting.push(place.ok_or(format!("{}: cannot read: {line}", path.display()))?);
+            if let Some(quote) = line.strip_prefix("// in ") {
+                let hook = parse(dir, quote);
+                pending
+                    .push(hook.ok_or(format!("{}: malformed quotation: {line}", path.display()))?);
             } else if let Some(rest) = line.strip_prefix("pub fn ") {
                 let name = rest.split(['(', '<']).next().unwrap_or_default();
-                for place in &mut waiting {
-                    place.function = format!("{module}::{name}");
+                for hook in &mut pending {
+                    hook.function = format!("{module}::{name}");
                 }
-                places.append(&mut waiting);
+                hooks.append(&mut pending);
             }
         }
     }
-    Ok(places)
+    Ok(hooks)
 }
 
-/// `FILE: before `expression; more` after`.
-fn parse(folder: &Path, told: &str) -> Option<Place> {
-    let (file, code) = told.split_once(": ")?;
+/// Parses ``FILE: before `expression; arguments` after``.
+fn parse(dir: &Path, quote: &str) -> Option<Hook> {
+    let (file, code) = quote.split_once(": ")?;
     let mut parts = code.split('`');
     let (before, inside, after) = (parts.next()?, parts.next()?, parts.next()?);
-    let (expression, more) = inside.split_once(';').unwrap_or((inside, ""));
-    let more = match more {
+    let (expression, arguments) = inside.split_once(';').unwrap_or((inside, ""));
+    let arguments = match arguments {
         "" => String::new(),
-        more => format!(",{more}"),
+        arguments => format!(",{arguments}"),
     };
     let (lazy, expression) = match expression.strip_prefix("||") {
         Some(expression) => ("||", expression),
         None => ("", expression),
     };
-    Some(Place {
-        file: folder.join(file),
+    Some(Hook {
+        file: dir.join(file),
         lazy,
         before: before.to_string(),
         expression: expression.to_string(),
         after: after.to_string(),
-        more,
+        arguments,
         function: String::new(),
     })
 }
 
-/// Where the expression begins and ends.
+/// Returns the byte range of the expression in `text`.
 ///
 /// # Errors
-/// How often it stands there, when that is not once.
-fn find(text: &str, place: &Place) -> Result<(usize, usize), usize> {
-    let letters = |text: &str| {
+/// Returns the number of matches if it is not one.
+fn find(text: &str, hook: &Hook) -> Result<(usize, usize), usize> {
+    let compact = |text: &str| {
         text.chars()
             .filter(|c| !c.is_whitespace())
             .collect::<String>()
@@ -140,10 +144,10 @@ fn find(text: &str, place: &Place) -> Result<(usize, usize), usize> {
         .filter(|(_, c)| !c.is_whitespace())
         .flat_map(|(at, c)| (0..c.len_utf8()).map(move |byte| at + byte))
         .collect();
-    let (before, expression) = (letters(&place.before), letters(&place.expression));
-    let wanted = [&*before, &*expression, &*letters(&place.after)].concat();
-    let text = letters(text);
-    let found: Vec<usize> = text.match_indices(&wanted).map(|(at, _)| at).collect();
+    let (before, expression) = (compact(&hook.before), compact(&hook.expression));
+    let pattern = [&*before, &*expression, &*compact(&hook.after)].concat();
+    let text = compact(text);
+    let found: Vec<usize> = text.match_indices(&pattern).map(|(at, _)| at).collect();
     let [found] = found[..] else {
         return Err(found.len());
     };
