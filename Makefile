@@ -1,6 +1,6 @@
-# The two commands of the README, and the parts of the gate one by one. docs/building.md says what each does.
+# Targets for building, testing and each part of the gate. docs/building.md describes them.
 
-# cargo's home, for a shell that was open before Rust was installed.
+# A shell that was opened before Rust was installed does not have cargo in its PATH.
 export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
 .PHONY: test build demo setup fmt clippy unit doc instructions processes fuzz mutants black_box upgrade package live released bench-peers
@@ -8,7 +8,7 @@ export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 test:
 	@bash .ci/run
 
-# Installs only what building needs.
+# Installs only the build requirements.
 build:
 	@bash .ci/setup build
 	cargo build --release --locked --package understudy-node
@@ -22,6 +22,6 @@ setup:
 fmt clippy unit doc instructions processes fuzz mutants black_box upgrade package live released:
 	@bash .ci/run $@
 
-# Not of the gate: docs/benchmarks.md. FLAGS are those of the program: make bench-peers FLAGS='--rows 1,4'
+# Runs the benchmarks of docs/benchmarks.md, which are not part of the gate. Example: make bench-peers FLAGS='--rows 1,4'
 bench-peers: setup
 	@bash jepsen/examples/peers/run.sh $(FLAGS)
