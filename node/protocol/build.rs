@@ -1,5 +1,7 @@
 //! Builds mistakes in when the feature `mutants` asks for them; else there is nothing to do.
 
+#![allow(clippy::disallowed_methods)] // A build script does I/O.
+
 #[path = "tests/mistakes/weave.rs"]
 mod weave;
 

@@ -1,6 +1,8 @@
 //! What a worked example gives stands in the head of its file, or else below its command in docs/forecast.md. These tables are
 //! computed again here. UNDERSTUDY_REWRITE=1 writes them anew.
 
+#![allow(clippy::disallowed_methods)] // Tests may do I/O.
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use understudy_forecast::result::{Table, summary};

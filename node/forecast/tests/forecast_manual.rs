@@ -1,5 +1,7 @@
 //! docs/forecast.md has every algorithm, and an example that is right; docs/settings.md every key with its default, and every figure.
 
+#![allow(clippy::disallowed_methods)] // Tests may do I/O.
+
 use std::path::Path;
 use understudy_forecast::Scenario;
 use understudy_forecast::algorithm::ALGORITHMS;

@@ -1,5 +1,7 @@
 //! Scenario files: what is wrong is told, all of it at once, and the same file always gives the same.
 
+#![allow(clippy::disallowed_methods)] // Tests may do I/O.
+
 use proptest::prelude::*;
 use std::path::Path;
 use understudy_forecast::Scenario;

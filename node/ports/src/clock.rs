@@ -31,6 +31,7 @@ pub fn unix_ms() -> u64 {
 
 /// The same in microseconds.
 pub fn unix_us() -> u64 {
+    #[expect(clippy::disallowed_methods)]
     std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
         .map_or(0, |since| since.as_micros() as u64)
@@ -54,6 +55,7 @@ fn read(clock: libc::clockid_t) -> u64 {
         tv_nsec: 0,
     };
     // SAFETY: `time` is a valid, exclusively borrowed timespec for the duration of the call.
+    #[expect(clippy::disallowed_methods)]
     let result = unsafe { libc::clock_gettime(clock, &mut time) };
     assert_eq!(result, 0, "Linux has had this clock since 2.6.39");
     time.tv_sec as u64 * 1_000_000 + time.tv_nsec as u64 / 1_000

@@ -48,6 +48,7 @@ impl Machine {
 
     /// The real number respects the CPU affinity and the quota of the cgroup.
     pub fn processors(&self) -> usize {
+        #[expect(clippy::disallowed_methods)]
         let real = || std::thread::available_parallelism().map_or(1, usize::from);
         self.processors.unwrap_or_else(real)
     }

@@ -76,6 +76,7 @@ impl Start<'_> {
 /// What is missing under that folder, which need not be there yet, in words. `None`: there is room, or nobody can tell.
 fn lacks_room(folder: &Path, needs: u64) -> Option<String> {
     let there = folder.ancestors().find(|path| path.is_dir());
+    #[expect(clippy::disallowed_methods)]
     let found = rustix::fs::statvfs(there.unwrap_or(Path::new("."))).ok()?;
     let free = found.f_bavail.saturating_mul(found.f_frsize);
     let total = found.f_blocks.saturating_mul(found.f_frsize);

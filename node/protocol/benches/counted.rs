@@ -1,6 +1,8 @@
 //! Counts the instructions of a fixed amount of work under valgrind, and compares them with those that are expected. Unlike times,
 //! they are the same on a busy machine. `bash .ci/run instructions` runs this.
 
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)] // The benchmark starts valgrind.
+
 mod work;
 
 use std::env;

@@ -45,6 +45,8 @@
 //! | `show n1 log`, `compare n1 n2`, `network` | what is on the disk (also `objects`, `dedup`, `orphans`, `position`, `age`); whether disks are equal; what is under way |
 //! | `quietly COMMAND` | shows only what clients and managers are told |
 
+#![allow(clippy::disallowed_methods)] // Tests may do I/O.
+
 mod scenarios {
     pub mod cast;
     pub mod command;

@@ -3,6 +3,8 @@
 //! Each folder is a subject; the files beside it are what tests share. All are one binary, because each binary links the whole
 //! server. nextest runs every test in a process of its own, so that ports, environment and signals are nobody else's.
 
+#![allow(clippy::disallowed_macros, clippy::disallowed_methods)] // Tests may print, and inspect the machine.
+
 mod asked;
 mod backup;
 mod browser;

@@ -1,5 +1,7 @@
 //! Servers inside the test's own process, on loopback: the managers with all their services, and what both ends of a connection say.
 
+#![allow(clippy::disallowed_macros, clippy::disallowed_methods)] // Tests may print, and inspect the machine.
+
 mod access;
 mod addresses;
 mod consent;

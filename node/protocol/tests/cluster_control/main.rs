@@ -1,5 +1,7 @@
 //! What managers decide: the tables, and the controllers of leaders and nodes.
 
+#![allow(clippy::disallowed_methods)] // Tests may do I/O.
+
 mod control;
 mod tables;
 

@@ -145,6 +145,7 @@ impl Options {
 impl Room {
     /// `disk_bytes` replaces the size that the file system reports.
     fn of(folder: &Path, disk_bytes: Option<u64>) -> io::Result<Room> {
+        #[expect(clippy::disallowed_methods)]
         let found = rustix::fs::statvfs(folder)?;
         let free = found.f_bavail.saturating_mul(found.f_frsize);
         Ok(Room {

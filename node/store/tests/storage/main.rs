@@ -1,5 +1,7 @@
 //! The store under test: what RocksDB and its in-memory twin owe alike, and what only a disk can do.
 
+#![allow(clippy::disallowed_macros, clippy::disallowed_methods)] // Tests may print, and inspect the machine.
+
 mod contract;
 mod crash;
 mod damage;

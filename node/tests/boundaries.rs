@@ -1,0 +1,105 @@
+//! Checks the package layers of docs/architecture.md. Cargo then rejects any import from a package that is not a dependency.
+//!
+//! The `clippy.toml` files restrict the use of clocks, I/O and hash tables inside the packages.
+
+use serde::Deserialize;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// Each package, the workspace packages that it may depend on, and the external crates that it must not require.
+#[rustfmt::skip]
+const LAYERS: &[(&str, &str, &str)] = &[
+    // The simulator runs these in virtual time and compiles them quickly, so networking is at most an optional feature.
+    ("proto", "", HEAVY),
+    ("protocol", "proto", HEAVY),
+    ("forecast", "proto protocol", HEAVY),
+    ("client", "proto", HEAVY),
+    ("jepsen", "proto protocol forecast client etcd checker", HEAVY),
+    // The checker judges the histories of any system.
+    ("checker", "", HEAVY),
+    ("etcd", "proto protocol", "tokio rocksdb openraft"),
+    // The store blocks on its own threads, and knows no network.
+    ("store", "proto protocol", "tokio tonic openraft"),
+    ("ports", "proto protocol client", "rocksdb openraft"),
+    ("managers", "proto protocol ports store", ""),
+    // A data node reaches the disk only through the store.
+    ("server", "proto protocol client etcd ports store", "rocksdb openraft"),
+    // The demo and the benchmarks see a cluster as any client does.
+    ("tools", "proto forecast client ports", "openraft"),
+    ("cli", "proto protocol forecast client etcd ports store managers server tools", "rocksdb openraft"),
+    ("node", "cli", HEAVY),
+];
+const HEAVY: &str = "tokio tonic rocksdb openraft";
+/// The only external crates of the protocol. None of them has a clock, I/O, threads or randomness.
+const PROTOCOL_CRATES: &str = "bytes crc32c rmp-serde serde xxhash-rust";
+
+#[derive(Deserialize)]
+struct Package {
+    name: String,
+    manifest_path: PathBuf,
+    dependencies: Vec<Dependency>,
+}
+
+#[derive(Deserialize)]
+struct Dependency {
+    name: String,
+    /// `dev` or `build`, and `None` for a normal dependency.
+    kind: Option<String>,
+    optional: bool,
+    uses_default_features: bool,
+    features: Vec<String>,
+}
+
+fn packages() -> Vec<Package> {
+    let arguments = ["metadata", "--format-version=1", "--no-deps", "--offline"];
+    let output = Command::new(env!("CARGO")).args(arguments).output();
+    let output = output.unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let mut metadata: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    serde_json::from_value(metadata["packages"].take()).unwrap()
+}
+
+fn is_allowed(package: &str, dependency: &Dependency) -> bool {
+    let layer = LAYERS.iter().find(|layer| layer.0 == package);
+    let (_, internal, banned) = layer.unwrap_or_else(|| panic!("add {package} to LAYERS"));
+    let lists = |list: &str, name: &str| list.split(' ').any(|word| word == name);
+    let enables = |feature: &str| dependency.features.iter().any(|name| name == feature);
+    match dependency.name.strip_prefix("understudy-") {
+        Some(name) => {
+            let needs_network = enables("grpc")
+                || enables("subscriber")
+                || (name == "client" && dependency.uses_default_features);
+            lists(internal, name) && !enables("mutants") && !(needs_network && *banned == HEAVY)
+        }
+        None if package == "protocol" => lists(PROTOCOL_CRATES, &dependency.name),
+        None => dependency.optional || !lists(banned, &dependency.name),
+    }
+}
+
+#[test]
+fn packages_depend_only_on_lower_layers() {
+    for package in packages() {
+        let name = package.name.trim_start_matches("understudy-");
+        for dependency in package.dependencies.iter().filter(|it| it.kind.is_none()) {
+            let (target, features) = (&dependency.name, &dependency.features);
+            let is_allowed = is_allowed(name, dependency);
+            assert!(is_allowed, "{name} must not use {target} {features:?}");
+        }
+    }
+}
+
+#[test]
+fn every_source_file_has_a_header_comment() {
+    fn check(path: &Path) {
+        if path.is_dir() {
+            let entries = path.read_dir().unwrap();
+            entries.for_each(|entry| check(&entry.unwrap().path()));
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            let text = std::fs::read_to_string(path).unwrap();
+            assert!(text.starts_with("//!"), "{path:?} has no `//!` header");
+        }
+    }
+    for package in packages() {
+        check(&package.manifest_path.with_file_name("src"));
+    }
+}
