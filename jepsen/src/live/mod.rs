@@ -6,6 +6,8 @@
 //! `etcd` has clients for every system that speaks etcd's protocol.
 //! `fidelity` works with the same processes and network, and breaks nothing: it compares them with forecasts.
 
+#![allow(clippy::disallowed_types)] // Real processes are not deterministic anyway.
+
 pub mod cli;
 mod clock;
 mod disk;

@@ -3,8 +3,6 @@
 //! A fault is a rule for some directed links. Faults add up, each says how many packets met it, and without any a packet goes
 //! straight on. Only IPv4 is carried: what else a device sends is its own chatter.
 
-#![allow(clippy::disallowed_types)] // Real processes are not deterministic anyway.
-
 mod redirects;
 
 use crate::dice::Dice;

@@ -8,7 +8,7 @@ use crate::sim::env::Env;
 use crate::sim::event::{Event, FollowAnswer, FollowRequest, Packet};
 use crate::sim::network::Endpoint;
 use std::collections::BTreeMap;
-use understudy_client::subscriber::machine::{Action, Machine, Mark, Saved, State};
+use understudy_client::subscriber::machine::{Action, Machine, Saved, State};
 use understudy_proto::failure::Failure;
 use understudy_proto::scope::Scope;
 use understudy_proto::{LogPosition, NodeId, RequestId, ShardId, SubscriberId};
