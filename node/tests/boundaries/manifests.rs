@@ -33,6 +33,7 @@ const RULES: &[Rule] = &[
         others: Some(&[
             "bytes",
             "hdrhistogram",
+            "maud",
             "rand",
             "rand_chacha",
             "serde",
@@ -151,6 +152,7 @@ const RULES: &[Rule] = &[
             "anyhow",
             "clap",
             "flate2",
+            "maud",
             "rustc-hash",
             "serde",
             "serde_json",

@@ -1,14 +1,15 @@
-//! A page that shows why a history is wrong: each process a lane, time downwards by events, what shows the violation
-//! marked. It needs no network and no script.
+//! Renders the findings of a check as an HTML page: one lane per process, time running downwards by events, and the operations that
+//! prove the violation highlighted. The page needs no network and no script.
 
 use super::{ModelName, line_of};
 use crate::Finding;
 use crate::history::{NEVER, Operation, Operations, Outcome};
-use std::fmt::Write;
+use maud::{DOCTYPE, Markup, PreEscaped, html};
 use std::path::Path;
 
-/// Operations beside those of the finding that are drawn: as many as a person looks through.
+/// The maximum number of operations drawn in addition to those of the finding.
 const AROUND_MAX: usize = 400;
+/// Sizes in pixels.
 const LANE: u32 = 190;
 const ROW: u32 = 18;
 const TOP: u32 = 30;
@@ -19,45 +20,53 @@ pub fn page(
     operations: &Operations,
     findings: &[Finding],
 ) -> String {
-    let mut page = format!(
-        "<!DOCTYPE html>\n<html lang=\"en\"><meta charset=\"utf-8\"><title>{0}</title>\n<style>{STYLE}</style>\n\
-         <h1>{0}</h1>\n<p>Model {1}: {2}. Time runs downwards, one row for each event; a bar with a torn end has an unknown \
-         outcome and may take effect at any time after it began.</p>\n",
-        escaped(&path.display().to_string()),
-        model.name(),
-        model.words().1,
-    );
-    for finding in findings {
-        let text = escaped(&finding.text);
-        let _ = write!(page, "<h2>{}</h2>\n<p>{text}</p>\n<ul>\n", finding.name);
-        for number in &finding.operations {
-            let line = line_of(operations, &operations.all[*number as usize]);
-            let _ = writeln!(page, "<li><code>{}</code>", escaped(&line));
+    let title = printable(&path.display().to_string());
+    let page = html! {
+        (DOCTYPE)
+        html lang="en" {
+            meta charset="utf-8";
+            title { (title) }
+            style { (PreEscaped(STYLE)) }
+            h1 { (title) }
+            p {
+                "Model " (model.name()) ": " (model.words().1) ". Time runs downwards, one row for each event; "
+                "a bar with a torn end has an unknown outcome and may take effect at any time after it began."
+            }
+            @for finding in findings {
+                h2 { (finding.name) }
+                p { (printable(&finding.text)) }
+                ul {
+                    @for number in &finding.operations {
+                        li { code { (printable(&line_of(operations, &operations.all[*number as usize]))) } }
+                    }
+                }
+                (draw(operations, finding))
+            }
         }
-        page += "</ul>\n";
-        draw(operations, finding, &mut page);
-    }
-    page += "</html>\n";
-    page
+    };
+    page.into_string() + "\n"
 }
 
-/// What is drawn of a finding: its operations, and those that overlap the time from its first to its last.
-fn chosen<'a>(operations: &'a Operations, finding: &Finding) -> Vec<(&'a Operation, bool)> {
-    let of = |number: &u32| &operations.all[*number as usize];
+/// Returns the operations to draw: those of the finding (marked `true`), and those that overlap its time span.
+fn select<'a>(operations: &'a Operations, finding: &Finding) -> Vec<(&'a Operation, bool)> {
+    let by_number = |number: &u32| &operations.all[*number as usize];
     let from = finding
         .operations
         .iter()
-        .map(|n| of(n).invoked)
+        .map(|n| by_number(n).invoked)
         .min()
         .unwrap_or(0);
     let known = finding
         .operations
         .iter()
-        .map(of)
+        .map(by_number)
         .filter(|o| o.ended != NEVER);
     let until = known.map(|o| o.ended).max().unwrap_or(from);
-    let mut chosen: Vec<(&Operation, bool)> =
-        finding.operations.iter().map(|n| (of(n), true)).collect();
+    let mut selected: Vec<(&Operation, bool)> = finding
+        .operations
+        .iter()
+        .map(|n| (by_number(n), true))
+        .collect();
     let around = operations
         .all
         .iter()
@@ -68,22 +77,22 @@ fn chosen<'a>(operations: &'a Operations, finding: &Finding) -> Vec<(&'a Operati
                 && operation.outcome != Outcome::Failed
                 && !finding.operations.contains(&(*number as u32))
         });
-    // Of many, those that began last before the end say most.
+    // The operations that were invoked last are the most informative.
     let mut around: Vec<&Operation> = around.map(|(_, operation)| operation).collect();
     around.sort_by_key(|operation| std::cmp::Reverse(operation.invoked));
-    chosen.extend(
+    selected.extend(
         around
             .into_iter()
             .take(AROUND_MAX)
             .map(|operation| (operation, false)),
     );
-    chosen.sort_by_key(|(operation, _)| operation.invoked);
-    chosen
+    selected.sort_by_key(|(operation, _)| operation.invoked);
+    selected
 }
 
-fn draw(operations: &Operations, finding: &Finding, page: &mut String) {
-    let chosen = chosen(operations, finding);
-    let mut events: Vec<u32> = chosen
+fn draw(operations: &Operations, finding: &Finding) -> Markup {
+    let selected = select(operations, finding);
+    let mut events: Vec<u32> = selected
         .iter()
         .flat_map(|(operation, _)| [operation.invoked, operation.ended])
         .filter(|at| *at != NEVER)
@@ -92,62 +101,39 @@ fn draw(operations: &Operations, finding: &Finding, page: &mut String) {
     events.dedup();
     let row = |at: u32| TOP + ROW * events.partition_point(|event| *event < at) as u32;
     let bottom = row(NEVER) + ROW;
-    let mut processes: Vec<i64> = chosen
+    let mut processes: Vec<i64> = selected
         .iter()
         .map(|(operation, _)| operation.process)
         .collect();
     processes.sort_unstable();
     processes.dedup();
-    let width = LANE * processes.len() as u32;
-    let _ = writeln!(
-        page,
-        "<div class=\"scroll\"><svg width=\"{width}\" height=\"{}\">",
-        bottom + 20
-    );
-    for (lane, process) in processes.iter().enumerate() {
-        let x = LANE * lane as u32;
-        let _ = writeln!(
-            page,
-            "<text class=\"process\" x=\"{}\" y=\"18\">process {process}</text>\
-             <line x1=\"{1}\" y1=\"{TOP}\" x2=\"{1}\" y2=\"{bottom}\"/>",
-            x + 8,
-            x + 4,
-        );
+    html! {
+        div.scroll { svg width=(LANE * processes.len() as u32) height=(bottom + 20) {
+            @for (lane, process) in processes.iter().enumerate() {
+                @let x = LANE * lane as u32;
+                text.process x=(x + 8) y="18" { "process " (process) }
+                line x1=(x + 4) y1=(TOP) x2=(x + 4) y2=(bottom) {}
+            }
+            @for (operation, marked) in selected {
+                @let x = LANE * processes.partition_point(|process| *process < operation.process) as u32;
+                @let begin = row(operation.invoked);
+                @let end = if operation.ended == NEVER { bottom } else { row(operation.ended) + ROW };
+                @let known = operation.outcome == Outcome::Ok;
+                @let class = if marked { "shown" } else if known { "ok" } else { "unknown" };
+                g {
+                    title { (printable(&line_of(operations, operation))) }
+                    rect class={ (class) @if !known { " torn" } }
+                        x=(x + 6) y=(begin) width=(LANE - 12) height=((end - begin).max(ROW) - 3) rx="3" {}
+                    text x=(x + 11) y=(begin + 12) { (printable(&label(operations, operation))) }
+                }
+            }
+        } }
     }
-    for (operation, marked) in chosen {
-        let lane = processes.partition_point(|process| *process < operation.process) as u32;
-        let begin = row(operation.invoked);
-        let end = if operation.ended == NEVER {
-            bottom
-        } else {
-            row(operation.ended) + ROW
-        };
-        let known = operation.outcome == Outcome::Ok;
-        let class = match (marked, known) {
-            (true, _) => "shown",
-            (false, true) => "ok",
-            (false, false) => "unknown",
-        };
-        let torn = if known { "" } else { " torn" };
-        let title = escaped(&line_of(operations, operation));
-        let _ = writeln!(
-            page,
-            "<g><title>{title}</title><rect class=\"{class}{torn}\" x=\"{}\" y=\"{begin}\" width=\"{}\" height=\"{}\" rx=\"3\"/>\
-             <text x=\"{}\" y=\"{}\">{}</text></g>",
-            LANE * lane + 6,
-            LANE - 12,
-            (end - begin).max(ROW) - 3,
-            LANE * lane + 11,
-            begin + 12,
-            escaped(&label(operations, operation)),
-        );
-    }
-    *page += "</svg></div>\n";
 }
 
-/// What fits into a bar.
+/// Returns a description that is short enough for a bar.
 fn label(operations: &Operations, operation: &Operation) -> String {
-    let shown = match operation.outcome {
+    let value = match operation.outcome {
         Outcome::Ok if !operation.answered.is_nil() => &operation.answered,
         _ => &operation.asked,
     };
@@ -155,27 +141,16 @@ fn label(operations: &Operations, operation: &Operation) -> String {
         .key
         .as_ref()
         .map_or(String::new(), |key| format!("{key} "));
-    let text = format!("{} {key}{shown}", operations.name(operation));
+    let text = format!("{} {key}{value}", operations.name(operation));
     match text.char_indices().nth(26) {
         Some((at, _)) => format!("{}…", &text[..at]),
         None => text,
     }
 }
 
-fn escaped(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for c in text.chars() {
-        match c {
-            '&' => escaped += "&amp;",
-            '<' => escaped += "&lt;",
-            '>' => escaped += "&gt;",
-            '"' => escaped += "&quot;",
-            // Control characters have no place in a page.
-            c if c.is_control() => escaped.push(char::REPLACEMENT_CHARACTER),
-            c => escaped.push(c),
-        }
-    }
-    escaped
+/// Replaces control characters, which HTML does not allow.
+fn printable(text: &str) -> String {
+    text.replace(char::is_control, "\u{fffd}")
 }
 
 const STYLE: &str = "\

@@ -1,14 +1,14 @@
-//! The demo's result as one page for a browser: no script, no font, no picture from elsewhere.
+//! Renders the demo's report as one HTML page, without scripts and without external fonts or images.
 //!
-//! Above, all acknowledgements over time; below, one row for each shard, so that a failover shows as a hole in the rows of
-//! the shards that it hit.
+//! The first chart shows all acknowledgements over time. The second has one row per shard, so a failover appears as a gap in the rows
+//! of the affected shards.
 
 use super::report::{
     Report, brought_back_line, conflict_line, cut_off_line, missing_line, thousands,
     two_owners_line, waiting_line,
 };
 use super::timeline::Series;
-use std::fmt::Write;
+use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 const WIDTH: f64 = 1000.0;
 const HEIGHT: f64 = 160.0;
@@ -30,39 +30,38 @@ li { margin: .1rem 0; }";
 
 pub fn render(report: &Report) -> String {
     let class = if report.passed { "good" } else { "bad" };
-    let mut page = format!(
-        "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">\n\
-         <meta name=\"viewport\" content=\"width=device-width\">\n\
-         <title>understudy demo, seed {seed}</title>\n<style>{STYLE}</style></head><body>\n\
-         <h1>understudy demo</h1>\n<p class=\"verdict {class}\">{verdict}</p>\n",
-        seed = report.seed,
-        verdict = escape(report.verdict()),
-    );
-    page.push_str(&figures(report));
-    page.push_str("<h2>Acknowledged requests per second</h2>\n");
-    page.push_str(&curve(&report.timeline));
-    page.push_str("<h2>The same by shard: darker is more, empty is none</h2>\n");
-    page.push_str(&rows(&report.timeline, &report.faults.primary.shards));
-    page.push_str("<h2>What happened</h2>\n<table>\n");
-    for event in &report.timeline.events {
-        let at = event.at_ms as f64 / 1000.0;
-        let what = escape(&event.what);
-        line(
-            &mut page,
-            &format!("<tr><td>{at:.2} s</td><td>{what}</td></tr>"),
-        );
-    }
-    page.push_str("</table>\n");
-    page.push_str(&lists(report));
-    let repeat = escape(&report.repeat);
-    line(
-        &mut page,
-        &format!("<p>Repeat with <code>{repeat}</code></p></body></html>"),
-    );
-    page
+    let page = html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width";
+                title { "understudy demo, seed " (report.seed) }
+                style { (PreEscaped(STYLE)) }
+            }
+            body {
+                h1 { "understudy demo" }
+                p class={ "verdict " (class) } { (report.verdict()) }
+                (figures(report))
+                h2 { "Acknowledged requests per second" }
+                (curve(&report.timeline))
+                h2 { "The same by shard: darker is more, empty is none" }
+                (heat_map(&report.timeline, &report.faults.primary.shards))
+                h2 { "What happened" }
+                table {
+                    @for event in &report.timeline.events {
+                        tr { td { (format!("{:.2} s", event.at_ms as f64 / 1000.0)) } td { (event.what) } }
+                    }
+                }
+                (lists(report))
+                p { "Repeat with " code { (report.repeat) } }
+            }
+        }
+    };
+    page.into_string() + "\n"
 }
 
-fn figures(report: &Report) -> String {
+fn figures(report: &Report) -> Markup {
     let rows = [
         ("airports imported and read back", report.airports_line()),
         ("requests", thousands(report.requests)),
@@ -99,19 +98,10 @@ fn figures(report: &Report) -> String {
             thousands(report.outcome_unknown),
         ),
     ];
-    let mut table = String::from("<table>\n");
-    for (name, value) in rows {
-        let value = escape(&value);
-        line(
-            &mut table,
-            &format!("<tr><td>{name}</td><td>{value}</td></tr>"),
-        );
-    }
-    table.push_str("</table>\n");
-    table
+    html! { table { @for (name, value) in rows { tr { td { (name) } td { (value) } } } } }
 }
 
-fn curve(series: &Series) -> String {
+fn curve(series: &Series) -> Markup {
     let per_second = 1000.0 / series.bucket_ms as f64;
     let speeds: Vec<f64> = series
         .acknowledged_by_shard
@@ -120,135 +110,76 @@ fn curve(series: &Series) -> String {
         .collect();
     let fastest = speeds.iter().copied().fold(1.0, f64::max);
     let step = WIDTH / speeds.len().max(1) as f64;
-    let mut points = format!("0,{HEIGHT}");
-    for (at, speed) in speeds.iter().enumerate() {
-        let x = (at as f64 + 0.5) * step;
-        let y = HEIGHT * (1.0 - speed / fastest);
-        let _ = write!(points, " {x:.1},{y:.1}"); // writing to a string does not fail
-    }
-    let _ = write!(points, " {WIDTH},{HEIGHT}");
-    format!(
-        "<svg viewBox=\"0 -14 {WIDTH} {}\"><polygon points=\"{points}\" fill=\"var(--mark)\" fill-opacity=\".35\" \
-         stroke=\"var(--mark)\"/>{}{}<text x=\"2\" y=\"-3\">{}</text></svg>\n",
-        HEIGHT + 34.0,
-        marks(series, HEIGHT),
-        seconds(series, HEIGHT + 14.0),
-        thousands(fastest as u64),
-    )
-}
-
-fn rows(series: &Series, hit: &[u32]) -> String {
-    let shards = series.acknowledged_by_shard.first().map_or(0, Vec::len);
-    let height = shards as f64 * ROW;
-    let most = series.acknowledged_by_shard.iter().flatten().max();
-    let most = f64::from(most.copied().unwrap_or(1).max(1));
-    let step = WIDTH / series.acknowledged_by_shard.len().max(1) as f64;
-    let mut cells = String::new();
-    for (at, counts) in series.acknowledged_by_shard.iter().enumerate() {
-        for (shard, count) in counts.iter().enumerate().filter(|(_, count)| **count > 0) {
-            let colour = if hit.contains(&(shard as u32)) {
-                "bad"
-            } else {
-                "mark"
-            };
-            let _ = write!(
-                cells,
-                "<rect x=\"{:.1}\" y=\"{:.1}\" width=\"{:.1}\" height=\"{:.1}\" fill=\"var(--{colour})\" \
-                 fill-opacity=\"{:.2}\"/>",
-                at as f64 * step,
-                shard as f64 * ROW,
-                step + 0.1,
-                ROW - 1.0,
-                0.2 + 0.8 * f64::from(*count) / most
-            );
+    let points = speeds.iter().enumerate().map(|(bucket, speed)| {
+        let x = (bucket as f64 + 0.5) * step;
+        format!(" {x:.1},{:.1}", HEIGHT * (1.0 - speed / fastest))
+    });
+    let points = format!("0,{HEIGHT}{} {WIDTH},{HEIGHT}", points.collect::<String>());
+    html! {
+        svg viewBox={ "0 -14 " (WIDTH) " " (HEIGHT + 34.0) } {
+            polygon points=(points) fill="var(--mark)" fill-opacity=".35" stroke="var(--mark)" {}
+            (time_axis(series, HEIGHT))
+            text x="2" y="-3" { (thousands(fastest as u64)) }
         }
     }
-    format!(
-        "<svg viewBox=\"0 0 {WIDTH} {}\">{cells}{}{}</svg>\n\
-         <p>Red: the shards whose primary was killed.</p>\n",
-        height + 20.0,
-        marks(series, height),
-        seconds(series, height + 14.0)
-    )
 }
 
-/// A line at each event.
-fn marks(series: &Series, height: f64) -> String {
-    let x = |at_ms: u64| at_ms as f64 / series.load_ms.max(1) as f64 * WIDTH;
-    let mark = |at_ms| {
-        let x = x(at_ms);
-        format!("<path d=\"M{x:.1} 0V{height}\" stroke=\"var(--soft)\" stroke-dasharray=\"3 3\"/>")
-    };
-    series
-        .events
-        .iter()
-        .map(|event| mark(event.at_ms))
-        .collect()
-}
-
-fn seconds(series: &Series, y: f64) -> String {
-    let every = (series.load_ms / 12_000).max(1);
-    let marks = (0..=series.load_ms / 1000).step_by(every as usize);
-    marks
-        .map(|second| {
-            let x = second as f64 * 1000.0 / series.load_ms.max(1) as f64 * WIDTH;
-            format!("<text x=\"{x:.1}\" y=\"{y}\">{second} s</text>")
-        })
-        .collect()
-}
-
-fn lists(report: &Report) -> String {
-    let mut lists = String::new();
-    let missing: Vec<String> = report.audit.missing.iter().map(missing_line).collect();
-    list(&mut lists, "Acknowledged but missing", &missing);
-    let notes = &report.audit.notes;
-    let conflicts: Vec<String> = notes.conflicts.iter().map(conflict_line).collect();
-    list(&mut lists, "Notes in conflict, for a person", &conflicts);
-    let waiting: Vec<String> = notes.waiting.iter().map(waiting_line).collect();
-    list(&mut lists, "Notes that wait in an orphan log", &waiting);
-    let back: Vec<String> = notes.brought_back.iter().map(brought_back_line).collect();
-    list(&mut lists, "Notes that were brought back", &back);
-    let two: Vec<String> = report
-        .audit
-        .seats_of_two_clients
-        .iter()
-        .map(two_owners_line)
-        .collect();
-    list(&mut lists, "Seats acknowledged to two clients", &two);
-    list(
-        &mut lists,
-        "Seats sold twice",
-        &report.audit.seats_sold_twice,
-    );
-    list(&mut lists, "Ran twice", &report.audit.ran_twice);
-    let ran = &report.audit.ran_though_told_not;
-    list(
-        &mut lists,
-        "Ran though the client was told that they did not",
-        ran,
-    );
-    lists
-}
-
-fn list(page: &mut String, title: &str, entries: &[String]) {
-    if entries.is_empty() {
-        return;
+/// Draws one row per shard. `failed_over` lists the shards whose primary was killed.
+fn heat_map(series: &Series, failed_over: &[u32]) -> Markup {
+    let buckets = &series.acknowledged_by_shard;
+    let height = buckets.first().map_or(0, Vec::len) as f64 * ROW;
+    let max = buckets.iter().flatten().max();
+    let max = f64::from(max.copied().unwrap_or(1).max(1));
+    let step = WIDTH / buckets.len().max(1) as f64;
+    html! {
+        svg viewBox={ "0 0 " (WIDTH) " " (height + 20.0) } {
+            @for (bucket, counts) in buckets.iter().enumerate() {
+                @for (shard, count) in counts.iter().enumerate().filter(|(_, count)| **count > 0) {
+                    rect x=(format!("{:.1}", bucket as f64 * step)) y=(shard as f64 * ROW)
+                        width=(format!("{:.1}", step + 0.1)) height=(ROW - 1.0)
+                        fill=(if failed_over.contains(&(shard as u32)) { "var(--bad)" } else { "var(--mark)" })
+                        fill-opacity=(format!("{:.2}", 0.2 + 0.8 * f64::from(*count) / max)) {}
+                }
+            }
+            (time_axis(series, height))
+        }
+        p { "Red: the shards whose primary was killed." }
     }
-    line(page, &format!("<h2>{title}</h2>\n<ul>"));
-    for entry in entries {
-        line(page, &format!("<li>{}</li>", escape(entry)));
+}
+
+/// Draws a dashed line at each event, and the seconds below a chart of that height.
+fn time_axis(series: &Series, height: f64) -> Markup {
+    let x = |ms: u64| format!("{:.1}", ms as f64 / series.load_ms.max(1) as f64 * WIDTH);
+    let step_s = (series.load_ms / 12_000).max(1);
+    html! {
+        @for event in &series.events {
+            path d={ "M" (x(event.at_ms)) " 0V" (height) } stroke="var(--soft)" stroke-dasharray="3 3" {}
+        }
+        @for second in (0..=series.load_ms / 1000).step_by(step_s as usize) {
+            text x=(x(second * 1000)) y=(height + 14.0) { (second) " s" }
+        }
     }
-    line(page, "</ul>");
 }
 
-fn line(page: &mut String, text: &str) {
-    page.push_str(text);
-    page.push('\n');
+fn lists(report: &Report) -> Markup {
+    let (audit, notes) = (&report.audit, &report.audit.notes);
+    html! {
+        (list("Acknowledged but missing", &audit.missing, missing_line))
+        (list("Notes in conflict, for a person", &notes.conflicts, conflict_line))
+        (list("Notes that wait in an orphan log", &notes.waiting, waiting_line))
+        (list("Notes that were brought back", &notes.brought_back, brought_back_line))
+        (list("Seats acknowledged to two clients", &audit.seats_of_two_clients, two_owners_line))
+        (list("Seats sold twice", &audit.seats_sold_twice, String::clone))
+        (list("Ran twice", &audit.ran_twice, String::clone))
+        (list("Ran though the client was told that they did not", &audit.ran_though_told_not, String::clone))
+    }
 }
 
-fn escape(text: &str) -> String {
-    text.replace('&', "&amp;")
-        .replace('<', "&lt;")
-        .replace('>', "&gt;")
-        .replace('"', "&quot;")
+fn list<T>(title: &str, entries: &[T], describe: fn(&T) -> String) -> Markup {
+    html! {
+        @if !entries.is_empty() {
+            h2 { (title) }
+            ul { @for entry in entries { li { (describe(entry)) } } }
+        }
+    }
 }
