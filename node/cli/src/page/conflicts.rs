@@ -1,42 +1,44 @@
-//! What failovers cut off: conflicts that wait for a person, and orphans that come back by themselves.
+//! The page of writes that a failover cut off. *Orphans* are such writes that wait to be resubmitted automatically. *Conflicts* are those
+//! that an operator has to decide.
 
 use super::Page;
-use super::frame::{Tab, page};
+use super::frame::{Tab, gathered, render};
 use super::gatherer::Gatherer;
 use super::guard::Visitor;
-use super::html::{Html, Query, count, counted, moment};
-use axum::extract::{Query as Asked, State};
+use super::html::{UrlEncoded, count, counted, data, timestamp};
+use axum::extract::{Query, State};
 use axum::response::Response;
 use futures::StreamExt;
+use maud::{Markup, html};
 use serde::Deserialize;
 use std::sync::Arc;
 use std::time::Duration;
 use understudy_client::v1::{ListConflictsRequest, ListOrphansResponse};
 use understudy_client::{Client, ConflictId, ConflictsPage, Error};
-use understudy_ports::access::Who;
+use understudy_ports::access::{Asks, Who};
 
-/// Every node is asked for each namespace.
-const EVERY: Duration = Duration::from_secs(3);
-const NAMESPACES_ASKED: usize = 100;
-const ASKED_AT_A_TIME: usize = 8;
-/// Of one namespace.
-const CONFLICTS_SHOWN: u32 = 100;
-const ORPHANS_SHOWN: u32 = 20;
+/// The interval is long because a refresh queries every node for each namespace.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
+const NAMESPACES_MAX: usize = 100;
+const CONCURRENT_REQUESTS: usize = 8;
+/// The limits per namespace.
+const CONFLICTS_MAX: u32 = 100;
+const ORPHANS_MAX: u32 = 20;
 
 pub(super) struct OpenConflicts {
-    namespaces: Vec<InNamespace>,
-    /// Namespaces that were not looked through.
-    left_out: usize,
+    namespaces: Vec<Listing>,
+    /// The number of namespaces beyond [`NAMESPACES_MAX`], which were not queried.
+    skipped: usize,
 }
 
-struct InNamespace {
+struct Listing {
     name: String,
     conflicts: Result<Option<ConflictsPage>, Error>,
     orphans: Option<ListOrphansResponse>,
 }
 
 pub(super) fn gatherer(client: Client) -> Arc<Gatherer<OpenConflicts>> {
-    Gatherer::new(EVERY, move || {
+    Gatherer::new(REFRESH_INTERVAL, move || {
         let client = client.clone();
         Box::pin(async move { gather(&client).await.map_err(|error| error.to_string()) })
     })
@@ -45,219 +47,164 @@ pub(super) fn gatherer(client: Client) -> Arc<Gatherer<OpenConflicts>> {
 async fn gather(client: &Client) -> Result<OpenConflicts, Error> {
     let cluster = client.cluster();
     let (status, namespaces) = tokio::join!(cluster.status(), cluster.namespaces());
-    // Where it is known that there are none, nobody is asked.
-    let orphans = status.is_ok_and(|status| status.orphans != Some(0));
+    // Orphans are not requested if the status says that there are none.
+    let has_orphans = status.is_ok_and(|status| status.orphans != Some(0));
     let all = namespaces?.namespaces;
-    let left_out = all.len().saturating_sub(NAMESPACES_ASKED);
-    let asking = all.into_iter().take(NAMESPACES_ASKED).map(|namespace| {
-        let asked = client.namespace(&namespace.name);
+    let skipped = all.len().saturating_sub(NAMESPACES_MAX);
+    let requests = all.into_iter().take(NAMESPACES_MAX).map(|namespace| {
+        let handle = client.namespace(&namespace.name);
         async move {
-            let mut pages = asked.conflicts().page_size(CONFLICTS_SHOWN);
+            let mut pages = handle.conflicts().page_size(CONFLICTS_MAX);
             let conflicts = pages.next_page().await;
-            let orphans = match orphans {
-                true => asked.orphans().limit(ORPHANS_SHOWN).await.ok(),
+            let orphans = match has_orphans {
+                true => handle.orphans().limit(ORPHANS_MAX).await.ok(),
                 false => None,
             };
-            InNamespace {
+            Listing {
                 name: namespace.name,
                 conflicts,
                 orphans,
             }
         }
     });
-    let asking = futures::stream::iter(asking).buffered(ASKED_AT_A_TIME);
+    let requests = futures::stream::iter(requests).buffered(CONCURRENT_REQUESTS);
     Ok(OpenConflicts {
-        namespaces: asking.collect().await,
-        left_out,
+        namespaces: requests.collect().await,
+        skipped,
     })
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Wanted {
-    /// A conflict that was decided just now.
+pub(super) struct Params {
+    /// The id of a conflict that was just decided. The cached list may still contain it.
     decided: String,
 }
 
 pub(super) async fn show(
-    State(this): State<Page>,
+    State(page): State<Page>,
     visitor: Visitor,
-    Asked(wanted): Asked<Wanted>,
+    Query(params): Query<Params>,
 ) -> Result<Response, Response> {
-    let who = visitor.enter(&this)?;
-    let mut html = Html::default();
-    if let Ok(id) = wanted.decided.parse::<ConflictId>() {
-        html.markup("<div class=\"note\" role=\"status\"><p>Decided: <bdi>")
-            .text(id)
-            .markup("</bdi></p></div>");
-    }
-    html.markup("<p>A failover can cut off writes that only the old primary had. Most come back by themselves; where others changed the same ")
-        .markup("objects since, a person decides.</p>\n<div data-live=\"conflicts\">");
-    let Some(asked) = &this.cluster else {
-        html.markup("<p>This process knows no public port of the cluster; open the page of a manager or a node.</p></div>");
-        return Ok(page(&this.process, Tab::Conflicts, "Conflicts", &html));
+    let who = visitor.authorize(&page)?;
+    let latest = match &page.cluster {
+        Some(cluster) => Some(cluster.conflicts.latest().await),
+        None => None,
     };
-    let latest = asked.conflicts.latest().await;
-    if let Some(why) = &latest.failure {
-        html.markup("<div class=\"note bad\"><p>No server has answered lately: ")
-            .text(why)
-            .markup("</p></div>");
-    }
-    if let Some(known) = &latest.known {
-        html.add(&list(known, who, &wanted.decided));
-    }
-    html.markup("</div>");
-    Ok(page(&this.process, Tab::Conflicts, "Conflicts", &html))
+    let body = html! {
+        @if let Ok(id) = params.decided.parse::<ConflictId>() {
+            div.note role="status" { p { "Decided: " bdi { (id) } } }
+        }
+        p {
+            "A failover can cut off writes that only the old primary had. Most come back by themselves; "
+            "where others changed the same objects since, a person decides."
+        }
+        div data-live="conflicts" { (gathered(latest, |open| list(open, who, &params.decided))) }
+    };
+    Ok(render(&page.process, Tab::Conflicts, "Conflicts", &body))
 }
 
-fn list(known: &OpenConflicts, who: &Who, decided: &str) -> Html {
-    let mut html = Html::default();
-    let may = |name: &str| {
-        who.rights().is_ok_and(|rights| {
-            let asked = ListConflictsRequest {
-                namespace: name.to_string(),
-                ..ListConflictsRequest::default()
-            };
-            understudy_ports::access::Asks::check(&asked, &rights).is_ok()
-        })
+fn list(open: &OpenConflicts, who: &Who, decided: &str) -> Markup {
+    let may_read = |listing: &&Listing| {
+        let probe = ListConflictsRequest {
+            namespace: listing.name.clone(),
+            ..ListConflictsRequest::default()
+        };
+        who.rights()
+            .is_ok_and(|rights| probe.check(&rights).is_ok())
     };
-    let (shown, hidden): (Vec<&InNamespace>, Vec<_>) =
-        known.namespaces.iter().partition(|one| may(&one.name));
-    let mut open = 0;
-    for namespace in &shown {
-        let mut part = Html::default();
-        match &namespace.conflicts {
-            Ok(Some(found)) => {
-                let conflicts = found
-                    .conflicts
-                    .iter()
-                    .filter(|conflict| conflict.id.to_string() != decided);
-                let conflicts: Vec<_> = conflicts.collect();
-                open += conflicts.len();
-                if !conflicts.is_empty() {
-                    part.markup("<div class=\"scroll\"><table><thead><tr><th>Keys</th><th>Why a person decides</th><th>Written</th><th>Shard</th></tr></thead><tbody>");
-                }
-                for conflict in &conflicts {
-                    part.markup("<tr><td class=\"data\"><a href=\"conflict?namespace=")
-                        .text(Query(&namespace.name));
-                    part.markup("&amp;id=")
-                        .text(Query(&conflict.id.to_string()))
-                        .markup("\">");
-                    for (at, key) in conflict.keys.iter().enumerate() {
-                        part.markup(if at > 0 { ", " } else { "" }).data(key);
-                    }
-                    part.markup("</a>");
-                    let more =
-                        u64::from(conflict.key_count).saturating_sub(conflict.keys.len() as u64);
-                    if more > 0 {
-                        part.markup(" and ").text(count(more)).markup(" more");
-                    }
-                    part.markup("</td><td>")
-                        .text(why(&conflict.reason))
-                        .markup("</td><td>");
-                    part.text(moment(conflict.primary_time_ms))
-                        .markup("</td><td>")
-                        .text(conflict.id.shard)
-                        .markup("</td></tr>");
-                }
-                if !conflicts.is_empty() {
-                    part.markup("</tbody></table></div>");
-                }
-                if !found.token.is_empty() {
-                    part.markup(
-                        "<p>There are more: <code>understudy conflicts list</code> has all.</p>",
-                    );
-                }
-                if !found.unserved_shards.is_empty() {
-                    let unserved = counted(
-                        found.unserved_shards.len() as u64,
-                        "shard has",
-                        "shards have",
-                    );
-                    part.markup("<p class=\"warn\">").text(unserved);
-                    part.markup(
-                        " no primary at the moment; whether there are conflicts is not known.</p>",
-                    );
-                }
-            }
-            Ok(None) => {}
-            Err(error) => {
-                part.markup("<p class=\"warn\">Not known: ")
-                    .text(error)
-                    .markup("</p>");
-            }
+    let (visible, hidden): (Vec<_>, Vec<_>) = open.namespaces.iter().partition(may_read);
+    let none_open = visible.iter().all(|listing| match &listing.conflicts {
+        Ok(Some(found)) => {
+            let mut ids = found.conflicts.iter().map(|one| one.id.to_string());
+            found.unserved_shards.is_empty() && ids.all(|id| id == decided)
         }
-        part.add(&orphans(namespace));
-        if !part.is_empty() {
-            html.markup("<h2>Namespace <bdi>")
-                .text(&namespace.name)
-                .markup("</bdi></h2>")
-                .add(&part);
-        }
-    }
-    let all_known = shown.iter().all(|one| match &one.conflicts {
-        Ok(Some(found)) => found.unserved_shards.is_empty(),
         Ok(None) => true,
         Err(_) => false,
     });
-    if open == 0 && all_known {
-        html.markup("<p role=\"status\">No conflict waits for a decision.</p>");
-    }
-    if !hidden.is_empty() {
-        html.markup("<p class=\"soft\">").text(counted(
-            hidden.len() as u64,
-            "namespace is",
-            "namespaces are",
-        ));
-        html.markup(" not shown: you have no grant to read their logs.</p>");
-    }
-    if known.left_out > 0 {
-        html.markup("<p class=\"warn\">").text(counted(
-            known.left_out as u64,
-            "further namespace was",
-            "further namespaces were",
-        ));
-        html.markup(
-            " not looked through: ask with <code>understudy conflicts list -n NAME</code></p>",
-        );
-    }
-    html
-}
-
-fn orphans(namespace: &InNamespace) -> Html {
-    let mut html = Html::default();
-    let Some(found) = namespace
-        .orphans
-        .as_ref()
-        .filter(|found| !found.orphans.is_empty())
-    else {
-        return html;
-    };
-    html.markup("<h3>Orphans: writes that come back when all copies answer</h3><div class=\"scroll\"><table><thead><tr>")
-        .markup("<th>Keys</th><th>On node</th><th>Written</th></tr></thead><tbody>");
-    for orphan in &found.orphans {
-        let record = orphan.record.as_ref();
-        html.markup("<tr><td class=\"data\">");
-        let changes = record.into_iter().flat_map(|record| &record.changes);
-        for (at, change) in changes.take(10).enumerate() {
-            html.markup(if at > 0 { ", " } else { "" })
-                .data(&change.key);
+    html! {
+        @for listing in visible {
+            @let section = section(listing, decided);
+            @if !section.0.is_empty() { h2 { "Namespace " bdi { (listing.name) } } (section) }
         }
-        html.markup("</td><td>")
-            .text(orphan.node)
-            .markup("</td><td>");
-        html.text(record.map_or(String::new(), |record| moment(record.primary_time_ms)))
-            .markup("</td></tr>");
+        @if none_open { p role="status" { "No conflict waits for a decision." } }
+        @if !hidden.is_empty() {
+            p.soft {
+                (counted(hidden.len() as u64, "namespace is", "namespaces are"))
+                " not shown: you have no grant to read their logs."
+            }
+        }
+        @if open.skipped > 0 {
+            p.warn {
+                (counted(open.skipped as u64, "further namespace was", "further namespaces were"))
+                " not looked through: ask with " code { "understudy conflicts list -n NAME" }
+            }
+        }
     }
-    html.markup("</tbody></table></div>");
-    if found.more {
-        html.markup("<p>There are more: <code>understudy orphans</code> has all.</p>");
-    }
-    html
 }
 
-/// The words for the reason of a conflict.
-pub(super) fn why(reason: &str) -> &str {
+/// Renders the conflicts and orphans of one namespace. The result is empty if there is nothing to report.
+fn section(listing: &Listing, decided: &str) -> Markup {
+    html! {
+        @if let Ok(Some(found)) = &listing.conflicts { (conflicts(&listing.name, found, decided)) }
+        @if let Err(error) = &listing.conflicts { p.warn { "Not known: " (error) } }
+        @if let Some(found) = listing.orphans.as_ref().filter(|found| !found.orphans.is_empty()) { (orphans(found)) }
+    }
+}
+
+fn conflicts(namespace: &str, found: &ConflictsPage, decided: &str) -> Markup {
+    let all = found.conflicts.iter();
+    let open: Vec<_> = all.filter(|one| one.id.to_string() != decided).collect();
+    html! {
+        @if !open.is_empty() {
+            div.scroll { table {
+                thead { tr { th { "Keys" } th { "Why a person decides" } th { "Written" } th { "Shard" } } }
+                tbody { @for conflict in open { tr {
+                    td.data {
+                        a href={ "conflict?namespace=" (UrlEncoded(namespace)) "&id=" (UrlEncoded(&conflict.id.to_string())) } {
+                            @for (index, key) in conflict.keys.iter().enumerate() { @if index > 0 { ", " } (data(key)) }
+                        }
+                        @let more = u64::from(conflict.key_count).saturating_sub(conflict.keys.len() as u64);
+                        @if more > 0 { " and " (count(more)) " more" }
+                    }
+                    td { (reason_text(&conflict.reason)) }
+                    td { (timestamp(conflict.primary_time_ms)) }
+                    td { (conflict.id.shard) }
+                } } }
+            } }
+        }
+        @if !found.token.is_empty() { p { "There are more: " code { "understudy conflicts list" } " has all." } }
+        @if !found.unserved_shards.is_empty() {
+            p.warn {
+                (counted(found.unserved_shards.len() as u64, "shard has", "shards have"))
+                " no primary at the moment; whether there are conflicts is not known."
+            }
+        }
+    }
+}
+
+fn orphans(found: &ListOrphansResponse) -> Markup {
+    html! {
+        h3 { "Orphans: writes that come back when all copies answer" }
+        div.scroll { table {
+            thead { tr { th { "Keys" } th { "On node" } th { "Written" } } }
+            tbody { @for orphan in &found.orphans { tr {
+                td.data {
+                    @for (index, change) in orphan.record.iter().flat_map(|record| &record.changes).take(10).enumerate() {
+                        @if index > 0 { ", " }
+                        (data(&change.key))
+                    }
+                }
+                td { (orphan.node) }
+                td { @if let Some(record) = &orphan.record { (timestamp(record.primary_time_ms)) } }
+            } } }
+        } }
+        @if found.more { p { "There are more: " code { "understudy orphans" } " has all." } }
+    }
+}
+
+/// Returns the description of a conflict's reason code.
+pub(super) fn reason_text(reason: &str) -> &str {
     match reason {
         "object-changed" => "others changed the same objects since",
         "outcome-conflict" => {

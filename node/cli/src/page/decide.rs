@@ -1,13 +1,12 @@
-//! A person's decision of a conflict.
+//! Handles the form with which an operator decides a conflict.
 //!
-//! It bears a [request id](super::request) that was drawn with the page, so a form that is sent twice decides once; and it holds only
-//! while everything is as the page showed it.
+//! The form carries a [request id](super::request) that was generated with the page, so a form that is sent twice decides only once. The
+//! decision applies only if the conflict is still in the state that the page showed.
 
-use super::Page;
-use super::conflict::{Named, find, told, without};
+use super::conflict::{ConflictParams, client_error_page, error_page, find};
 use super::guard::Visitor;
-use super::html::Query;
-use super::login;
+use super::html::UrlEncoded;
+use super::{NO_ENDPOINT, Page, login};
 use axum::extract::{Form, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Redirect, Response};
@@ -26,46 +25,47 @@ pub(super) struct Decision {
     /// The state that the page showed.
     shown: String,
     request: String,
-    word: String,
+    #[serde(rename = "word")]
+    csrf: String,
 }
 
 pub(super) async fn decide(
-    State(this): State<Page>,
+    State(page): State<Page>,
     visitor: Visitor,
     Form(decision): Form<Decision>,
 ) -> Result<Response, Response> {
-    visitor.check_form(&decision.word)?;
-    let who = visitor.enter(&this)?;
-    // As when the write itself came from him.
-    let asked = ExecuteRequest {
+    visitor.check_form(&decision.csrf)?;
+    let who = visitor.authorize(&page)?;
+    // The visitor needs the same permissions as for sending the write directly.
+    let probe = ExecuteRequest {
         namespace: decision.namespace.clone(),
         resolves: Some(Resolution::default()),
         ..ExecuteRequest::default()
     };
-    who.check(&asked)
-        .map_err(|failure| login::instead(&this, &visitor, &failure))?;
-    let wrong = |why: &str| told(&this, StatusCode::BAD_REQUEST, why);
-    let request = this.requests.read(&decision.word, &decision.request);
-    let request =
-        request.ok_or_else(|| wrong("the form does not fit the page; load the page again"))?;
+    who.check(&probe)
+        .map_err(|failure| login::denied_page(&page, &visitor, &failure))?;
+    let bad_request = |why: &str| error_page(&page, StatusCode::BAD_REQUEST, why);
+    let request = page.signer.verify(&decision.csrf, &decision.request);
+    let request = request
+        .ok_or_else(|| bad_request("the form does not fit the page; load the page again"))?;
     if !matches!(decision.choice.as_str(), "take" | "keep") {
-        return Err(wrong("choose what was cut off, or what is here"));
+        return Err(bad_request("choose what was cut off, or what is here"));
     }
-    let named = Named {
+    let params = ConflictParams {
         namespace: decision.namespace.clone(),
         id: decision.id.clone(),
     };
-    let (id, conflict) = find(&this, &visitor, &named).await?;
-    let Some(cluster) = &this.cluster else {
-        return Err(wrong("nobody can be asked"));
+    let (id, conflict) = find(&page, &visitor, &params).await?;
+    let Some(cluster) = &page.cluster else {
+        return Err(bad_request(NO_ENDPOINT));
     };
     match conflict {
         Ok(conflict) => {
             if conflict.state() != decision.shown {
-                return Err(changed(&this));
+                return Err(changed_page(&page));
             }
             if decision.choice == "take" && conflict.cut_off_ops().is_none() {
-                return Err(wrong("this conflict has nothing to take"));
+                return Err(bad_request("this conflict has nothing to take"));
             }
             who.begins(|| {
                 let (namespace, choice) = (&decision.namespace, &decision.choice);
@@ -75,22 +75,22 @@ pub(super) async fn decide(
             who.ended(|| outcome(&written));
             match written {
                 Ok(written) if written.applied() => {}
-                Ok(_) => return Err(changed(&this)),
-                Err(error) => return Err(failed(&this, &error)),
+                Ok(_) => return Err(changed_page(&page)),
+                Err(error) => return Err(failure_page(&page, &error)),
             }
-            tracing::info!(namespace = decision.namespace, conflict = %id, choice = decision.choice, by = %who, "decided on the page");
+            tracing::info!(namespace = decision.namespace, conflict = %id, choice = decision.choice, by = %who, "admin page: conflict decided");
         }
-        // The same form again, after its answer was lost.
+        // The conflict is gone. This form may have decided it already, if the first response was lost.
         Err(error) if error.class() == Class::NotFound => {
-            let taken = was_taken(&cluster.client, &decision.namespace, id, request).await;
-            if !taken.map_err(|error| failed(&this, &error))? {
-                return Err(without(&this, &error));
+            let executed = was_executed(&cluster.client, &decision.namespace, id, request).await;
+            if !executed.map_err(|error| failure_page(&page, &error))? {
+                return Err(client_error_page(&page, &error));
             }
         }
-        Err(error) => return Err(without(&this, &error)),
+        Err(error) => return Err(client_error_page(&page, &error)),
     }
-    let there = format!("conflicts?decided={}", Query(&id.to_string()));
-    Ok(Redirect::to(&there).into_response())
+    let location = format!("conflicts?decided={}", UrlEncoded(&id.to_string()));
+    Ok(Redirect::to(&location).into_response())
 }
 
 async fn write(
@@ -105,9 +105,9 @@ async fn write(
     let taken = namespace
         .take(conflict)
         .filter(|_| decision.choice == "take");
-    let chosen = taken.unwrap_or_else(|| namespace.keep(conflict));
-    let mut chosen = chosen.request_id(request);
-    chosen.send().await
+    let write = taken.unwrap_or_else(|| namespace.keep(conflict));
+    let mut write = write.request_id(request);
+    write.send().await
 }
 
 fn outcome(written: &Result<Written, Error>) -> Outcome {
@@ -119,8 +119,8 @@ fn outcome(written: &Result<Written, Error>) -> Outcome {
     }
 }
 
-/// Whether the request ran in the conflict's shard, for which it was drawn.
-async fn was_taken(
+/// Returns whether the request was executed in the conflict's shard.
+async fn was_executed(
     client: &Client,
     namespace: &str,
     id: ConflictId,
@@ -135,18 +135,18 @@ async fn was_taken(
     Ok(traces.found.iter().any(|trace| trace.place == Where::Log))
 }
 
-fn changed(this: &Page) -> Response {
+fn changed_page(page: &Page) -> Response {
     let why = "Something changed since the page was made, so nothing was decided. Open the conflict again.";
-    told(this, StatusCode::CONFLICT, why)
+    error_page(page, StatusCode::CONFLICT, why)
 }
 
-fn failed(this: &Page, error: &Error) -> Response {
+fn failure_page(page: &Page, error: &Error) -> Response {
     match error.class() {
-        Class::Unknown if !error.failure().is_some_and(|it| it.ends_retries()) => told(
-            this,
+        Class::Unknown if !error.failure().is_some_and(|it| it.ends_retries()) => error_page(
+            page,
             StatusCode::GATEWAY_TIMEOUT,
             "It is not known yet whether the decision took effect. Load this page again: it sends the same decision, which takes effect only once.",
         ),
-        _ => without(this, error),
+        _ => client_error_page(page, error),
     }
 }

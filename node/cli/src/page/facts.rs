@@ -1,5 +1,5 @@
-//! What the page shows of the cluster: the same facts as `understudy cluster status`, `nodes`, `shards` and `failovers`, asked for with
-//! this process's own client.
+//! Fetches the cluster's state with this process's client: the same data as `understudy cluster status`, `nodes`, `shards` and
+//! `failovers` print.
 
 use super::gatherer::Gatherer;
 use std::collections::BTreeMap;
@@ -9,30 +9,29 @@ use tokio::time::timeout;
 use understudy_client::{Client, Cluster, Error, v1};
 use understudy_ports::clock;
 
-/// Longer than an election takes, as a rule; then one manager's copy is shown.
-const LEADER_PATIENCE: Duration = Duration::from_millis(1_200);
-/// And its answer comes at once, or there is none.
-const ANSWER_LIMIT: Duration = Duration::from_secs(1);
-const EVERY: Duration = Duration::from_secs(1);
+/// How long to wait for the leading manager, which is usually longer than an election. Afterwards any manager's state is used.
+const LEADER_TIMEOUT: Duration = Duration::from_millis(1_200);
+/// The timeout of that stale read. A manager that is up responds at once.
+const STALE_READ_TIMEOUT: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Facts {
-    /// When they were gathered.
+    /// The Unix time of the fetch.
     pub at_ms: u64,
     pub status: v1::StatusResponse,
-    /// Why no majority of the managers stands behind them. Then they are one manager's copy.
+    /// The reason why no majority of the managers confirmed the state. If set, the state is that of a single manager.
     pub unconfirmed: Option<String>,
     pub nodes: Vec<v1::NodeInfo>,
     pub shards: Vec<v1::ShardInfo>,
-    /// Whether anybody said how far the copies are behind.
+    /// Whether the replication lag of the shards is known.
     pub behind_known: bool,
-    /// `None`: the managers are of an earlier version, and tell none.
+    /// `None` if the request failed, as it does with managers of an earlier version.
     pub failovers: Option<v1::ListFailoversResponse>,
     names: BTreeMap<u64, String>,
 }
 
-/// Once a second at most.
 pub(super) fn gatherer(client: Client) -> Arc<Gatherer<Facts>> {
-    Gatherer::new(EVERY, move || {
+    Gatherer::new(REFRESH_INTERVAL, move || {
         let client = client.clone();
         Box::pin(async move { gather(&client).await })
     })
@@ -60,25 +59,27 @@ async fn gather(client: &Client) -> Result<Facts, String> {
     })
 }
 
+/// Returns the handle for further requests, the status, and the value of [`Facts::unconfirmed`].
 async fn status(cluster: Cluster) -> Result<(Cluster, v1::StatusResponse, Option<String>), String> {
-    let why = match timeout(LEADER_PATIENCE, cluster.status()).await {
+    let why = match timeout(LEADER_TIMEOUT, cluster.status()).await {
         Ok(Ok(status)) => return Ok((cluster, status, None)),
         Ok(Err(error)) => error.to_string(),
         Err(_) => "no leading manager has answered".to_string(),
     };
     let cluster = cluster.stale();
-    match timeout(ANSWER_LIMIT, cluster.status()).await {
+    match timeout(STALE_READ_TIMEOUT, cluster.status()).await {
         Ok(Ok(status)) => Ok((cluster, status, Some(why))),
         Ok(Err(error)) => Err(error.to_string()),
         Err(_) => Err(why),
     }
 }
 
-/// What is wrong with a shard, the worst first.
+/// A problem of a shard, the most severe first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Trouble {
     WithoutPrimary,
     ShortOfCopies,
+    /// After a failover, some store may still hold writes that the new primary lacks (orphans).
     OpenCut,
 }
 
@@ -100,7 +101,7 @@ impl Trouble {
         }
     }
 
-    /// How bad it is, as the style sheet calls it.
+    /// Returns the CSS class for the severity.
     pub fn class(self) -> &'static str {
         match self {
             Trouble::WithoutPrimary => "bad",
@@ -110,7 +111,7 @@ impl Trouble {
 }
 
 impl Facts {
-    /// Like `n1`, or the id of a node that is not known.
+    /// Returns the name of a node, or its id if the node is unknown.
     pub fn name(&self, node: u64) -> String {
         match self.names.get(&node) {
             Some(name) => name.clone(),
@@ -129,7 +130,7 @@ pub(super) mod tests {
     use super::*;
     use understudy_client::v1::{NodeInfo, ShardInfo, StatusResponse};
 
-    /// So many shards of `shop` on the nodes n1 and n2; number 1 has no primary.
+    /// Returns a cluster whose namespace `shop` has `shards` shards on nodes n1 and n2. Shard 1 has no primary.
     pub fn facts(shards: u32) -> Facts {
         let node = |node: u64| NodeInfo {
             node,

@@ -1,14 +1,15 @@
-//! What all pages have in common: head, links between them, and headers that keep everything else out.
+//! The frame around every page: head, navigation and security headers.
 //!
-//! Style and script stand in the page itself, and nothing else runs: the policy names their hashes.
+//! The style sheet and the script are inline. The content security policy lists their hashes, so the browser runs nothing else.
 
 use super::facts::Facts;
 use super::gatherer::Latest;
-use super::html::{Html, moment};
+use super::html::timestamp;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
-use axum::response::{Html as Body, IntoResponse, Response};
+use axum::response::{Html, IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use maud::{DOCTYPE, Markup, PreEscaped, html};
 use ring::digest::{SHA256, digest};
 use std::sync::LazyLock;
 use understudy_ports::clock;
@@ -24,10 +25,10 @@ static POLICY: LazyLock<HeaderValue> = LazyLock::new(|| {
         hash(STYLE),
         hash(SCRIPT)
     );
-    HeaderValue::from_str(&policy).expect("it is plain text")
+    HeaderValue::from_str(&policy).expect("the policy is ASCII")
 });
 
-/// The pages that the others link to. All links are relative, so that they also hold below a path of a proxy.
+/// The pages in the navigation bar. All links are relative, so they also work below a path prefix of a proxy.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Tab {
     Overview,
@@ -45,50 +46,55 @@ const TABS: [(Tab, &str, &str); 5] = [
     (Tab::Subscribers, "subscribers", "Subscribers"),
 ];
 
-/// A whole page. `process`: like `node n1`.
-pub(super) fn page(process: &str, tab: Tab, title: &str, body: &Html) -> Response {
-    page_as(StatusCode::OK, process, tab, title, body)
+/// Wraps `body` in the frame. `process` is a name like `node n1`.
+pub(super) fn render(process: &str, tab: Tab, title: &str, body: &Markup) -> Response {
+    render_with_status(StatusCode::OK, process, tab, title, body)
 }
 
-pub(super) fn page_as(
+pub(super) fn render_with_status(
     status: StatusCode,
     process: &str,
     tab: Tab,
     title: &str,
-    body: &Html,
+    body: &Markup,
 ) -> Response {
-    let mut html = Html::default();
-    html.markup("<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">")
-        .markup("<meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">")
-        .markup("<link rel=\"icon\" href=\"data:,\"><title>")
-        .text(title)
-        .markup(" – ")
-        .text(process)
-        .markup(" – understudy</title>\n<style>")
-        .markup(STYLE)
-        .markup("</style></head>\n<body><a class=\"skip\" href=\"#main\">To the content</a>")
-        .markup("<header><b>understudy</b><span>")
-        .text(process)
-        .markup("</span><nav aria-label=\"Pages\">");
-    for (this, address, name) in TABS {
-        html.markup("<a href=\"").markup(address).markup("\"");
-        if this == tab {
-            html.markup(" aria-current=\"page\"");
+    let document = html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                link rel="icon" href="data:,";
+                title { (title) " – " (process) " – understudy" }
+                style { (PreEscaped(STYLE)) }
+            }
+            body {
+                a.skip href="#main" { "To the content" }
+                header {
+                    b { "understudy" }
+                    span { (process) }
+                    nav aria-label="Pages" {
+                        @for (target, href, name) in TABS {
+                            a href=(href) aria-current=[(target == tab).then_some("page")] { (name) }
+                        }
+                    }
+                }
+                main id="main" {
+                    h1 { (title) }
+                    p.note.bad id="gone" role="alert" hidden {
+                        "This process does not answer any more. You see its last answer."
+                    }
+                    (body)
+                }
+                footer { "Times are in UTC. Commands show more: " code { "understudy cluster --help" } }
+                script { (PreEscaped(SCRIPT)) }
+            }
         }
-        html.markup(">").markup(name).markup("</a>");
-    }
-    html.markup("</nav></header>\n<main id=\"main\"><h1>")
-        .text(title)
-        .markup("</h1>\n<p id=\"gone\" class=\"note bad\" role=\"alert\" hidden>")
-        .markup("This process does not answer any more. You see its last answer.</p>\n")
-        .add(body)
-        .markup("</main>\n<footer>Times are in UTC. Commands show more: <code>understudy cluster --help</code></footer>\n<script>")
-        .markup(SCRIPT)
-        .markup("</script></body></html>\n");
-    (status, headers(), Body(html.into_string())).into_response()
+    };
+    (status, headers(), Html(document.into_string())).into_response()
 }
 
-/// `same-origin`: without any referrer browsers would not say either where a form comes from.
+/// Returns the security headers. The referrer policy is `same-origin`, because with `no-referrer` browsers also omit the origin of a form.
 pub(super) fn headers() -> [(HeaderName, HeaderValue); 5] {
     [
         (header::CONTENT_SECURITY_POLICY, POLICY.clone()),
@@ -105,34 +111,33 @@ pub(super) fn headers() -> [(HeaderName, HeaderValue); 5] {
     ]
 }
 
-/// How far what is shown may be trusted. Nothing where it is new and confirmed.
-pub(super) fn standing(latest: &Latest<Facts>) -> Html {
-    let mut html = Html::default();
-    match (&latest.known, &latest.failure) {
-        (None, failure) => {
-            html.markup("<div class=\"note bad\"><p>The state of the cluster is not known here: ")
-                .text(failure.as_deref().unwrap_or("nobody has answered yet"))
-                .markup("</p></div>");
+/// Renders a warning if the cluster's state is unknown, old or not confirmed by a majority of the managers.
+pub(super) fn staleness_note(latest: &Latest<Facts>) -> Markup {
+    let warning = match (&latest.value, &latest.error) {
+        (None, error) => {
+            let error = error.as_deref().unwrap_or("nobody has answered yet");
+            Some(format!("The state of the cluster is not known here: {error}"))
         }
-        (Some(facts), Some(failure)) => {
+        (Some(facts), Some(error)) => {
             let age_s = clock::unix_ms().saturating_sub(facts.at_ms) / 1_000;
-            html.markup(
-                "<div class=\"note bad\"><p>No manager answers. This is what they said at ",
-            )
-            .text(moment(facts.at_ms))
-            .markup(", ")
-            .text(age_s)
-            .markup(" s ago. ")
-            .text(failure)
-            .markup("</p></div>");
+            let time = timestamp(facts.at_ms);
+            Some(format!("No manager answers. This is what they said at {time}, {age_s} s ago. {error}"))
         }
-        (Some(facts), None) => {
-            if let Some(why) = &facts.unconfirmed {
-                html.markup("<div class=\"note bad\"><p>No majority of the managers answers, so nothing fails over. This is one manager's copy, and may be old. ")
-                    .text(why)
-                    .markup("</p></div>");
-            }
+        (Some(facts), None) => facts.unconfirmed.as_ref().map(|why| {
+            format!("No majority of the managers answers, so nothing fails over. This is one manager's copy, and may be old. {why}")
+        }),
+    };
+    html! { @if let Some(warning) = warning { div.note.bad { p { (warning) } } } }
+}
+
+/// Renders the latest value with `list`, below a warning if the last refresh failed. `None` means that this process has no client.
+pub(super) fn gathered<T>(latest: Option<Latest<T>>, list: impl FnOnce(&T) -> Markup) -> Markup {
+    html! {
+        @if let Some(latest) = latest {
+            @if let Some(error) = &latest.error { div.note.bad { p { "No server has answered lately: " (error) } } }
+            @if let Some(value) = &latest.value { (list(value)) }
+        } @else {
+            p { "This process knows no public port of the cluster; open the page of a manager or a node." }
         }
     }
-    html
 }

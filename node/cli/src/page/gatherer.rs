@@ -1,6 +1,6 @@
-//! One gathering for all readers: whoever wants to see something gets the latest answer, and a new one is asked for at most so often.
+//! A cache that all visitors share. A read triggers a refresh (a *round*), at most once per interval.
 //!
-//! A reader who goes away does not break off what others wait for.
+//! A refresh runs in its own task, so a visitor who disconnects does not cancel it for the others.
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -9,40 +9,41 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-/// How long a reader waits for news while there is something older to show, and while there is nothing.
-const PATIENCE: Duration = Duration::from_millis(1_500);
-const PATIENCE_AT_FIRST: Duration = Duration::from_secs(6);
-/// The same when nobody answered the last time.
-const PATIENCE_WITHOUT_ANSWERS: Duration = Duration::from_millis(200);
+/// How long a reader waits for a refresh if an older value is cached.
+const WAIT_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// How long a reader waits if no value is cached.
+const WAIT_TIMEOUT_EMPTY: Duration = Duration::from_secs(6);
+/// How long a reader waits if a value is cached and the last refresh failed.
+const WAIT_TIMEOUT_AFTER_ERROR: Duration = Duration::from_millis(200);
 
 pub(super) struct Gatherer<T> {
     gather: Box<dyn Fn() -> BoxFuture<'static, Result<T, String>> + Send + Sync>,
-    every: Duration,
-    turn: Mutex<Turn>,
+    interval: Duration,
+    state: Mutex<RefreshState>,
     latest: watch::Sender<Latest<T>>,
 }
 
 #[derive(Default)]
-struct Turn {
-    runs: bool,
+struct RefreshState {
+    running: bool,
     began: Option<Instant>,
     round: u64,
 }
 
-/// What is known by now.
+/// The result of the refreshes so far.
 pub(super) struct Latest<T> {
-    /// The last answer, perhaps an old one.
-    pub known: Option<Arc<T>>,
-    /// Why there is no newer one.
-    pub failure: Option<String>,
+    /// The last value that was fetched, which may be old.
+    pub value: Option<Arc<T>>,
+    /// The error of the last refresh, if it failed.
+    pub error: Option<String>,
     round: u64,
 }
 
 impl<T> Clone for Latest<T> {
     fn clone(&self) -> Latest<T> {
         Latest {
-            known: self.known.clone(),
-            failure: self.failure.clone(),
+            value: self.value.clone(),
+            error: self.error.clone(),
             round: self.round,
         }
     }
@@ -51,8 +52,8 @@ impl<T> Clone for Latest<T> {
 impl<T> Latest<T> {
     pub fn unknown(why: &str) -> Latest<T> {
         Latest {
-            known: None,
-            failure: Some(why.to_string()),
+            value: None,
+            error: Some(why.to_string()),
             round: 0,
         }
     }
@@ -60,66 +61,68 @@ impl<T> Latest<T> {
 
 impl<T: Send + Sync + 'static> Gatherer<T> {
     pub fn new(
-        every: Duration,
+        interval: Duration,
         gather: impl Fn() -> BoxFuture<'static, Result<T, String>> + Send + Sync + 'static,
     ) -> Arc<Gatherer<T>> {
-        let nothing = Latest {
-            known: None,
-            failure: None,
+        let empty = Latest {
+            value: None,
+            error: None,
             round: 0,
         };
         Arc::new(Gatherer {
             gather: Box::new(gather),
-            every,
-            turn: Mutex::default(),
-            latest: watch::Sender::new(nothing),
+            interval,
+            state: Mutex::default(),
+            latest: watch::Sender::new(empty),
         })
     }
 
     pub async fn latest(self: &Arc<Self>) -> Latest<T> {
-        let round = self.clone().begin();
+        let round = self.clone().refresh_if_due();
         let mut latest = self.latest.subscribe();
-        let patience = {
+        let wait = {
             let latest = latest.borrow();
-            match (&latest.known, &latest.failure) {
-                (None, _) => PATIENCE_AT_FIRST,
-                (Some(_), None) => PATIENCE,
-                (Some(_), Some(_)) => PATIENCE_WITHOUT_ANSWERS,
+            match (&latest.value, &latest.error) {
+                (None, _) => WAIT_TIMEOUT_EMPTY,
+                (Some(_), None) => WAIT_TIMEOUT,
+                (Some(_), Some(_)) => WAIT_TIMEOUT_AFTER_ERROR,
             }
         };
-        // Without news what there is is shown.
-        let _ = timeout(patience, latest.wait_for(|latest| latest.round >= round)).await;
+        // After a timeout the reader gets the cached value.
+        let _ = timeout(wait, latest.wait_for(|latest| latest.round >= round)).await;
         self.latest.borrow().clone()
     }
 
-    /// Which round answers whoever asks now.
-    fn begin(self: Arc<Self>) -> u64 {
-        let mut turn = self.turn.lock();
-        let waits = turn.began.is_some_and(|began| began.elapsed() < self.every);
-        if turn.runs || waits {
-            return turn.round;
+    /// Starts a refresh if one is due, and returns the round that the caller should wait for.
+    fn refresh_if_due(self: Arc<Self>) -> u64 {
+        let mut state = self.state.lock();
+        let is_fresh = state
+            .began
+            .is_some_and(|began| began.elapsed() < self.interval);
+        if state.running || is_fresh {
+            return state.round;
         }
-        turn.runs = true;
-        turn.began = Some(Instant::now());
-        turn.round += 1;
-        let round = turn.round;
+        state.running = true;
+        state.began = Some(Instant::now());
+        state.round += 1;
+        let round = state.round;
         let gathering = (self.gather)();
-        drop(turn);
+        drop(state);
         tokio::spawn(async move {
-            // In a task of its own, so that its panic ends this round and not all later ones.
-            let answer = match tokio::spawn(gathering).await {
-                Ok(answer) => answer,
-                Err(error) => Err(format!("the gathering ended unfinished: {error}")),
+            // A separate task confines a panic to this round.
+            let result = match tokio::spawn(gathering).await {
+                Ok(result) => result,
+                Err(error) => Err(format!("the task that queries the cluster failed: {error}")),
             };
-            self.turn.lock().runs = false;
+            self.state.lock().running = false;
             self.latest.send_modify(|latest| {
                 latest.round = round;
-                match answer {
-                    Ok(facts) => {
-                        latest.known = Some(Arc::new(facts));
-                        latest.failure = None;
+                match result {
+                    Ok(value) => {
+                        latest.value = Some(Arc::new(value));
+                        latest.error = None;
                     }
-                    Err(why) => latest.failure = Some(why),
+                    Err(why) => latest.error = Some(why),
                 }
             });
         });
@@ -132,13 +135,13 @@ mod tests {
     use super::*;
     use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
-    const EVERY: Duration = Duration::from_millis(200);
+    const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 
     #[tokio::test]
-    async fn many_readers_share_one_gathering() {
+    async fn readers_share_one_refresh() {
         let count = Arc::new(AtomicU64::new(0));
         let counting = count.clone();
-        let gatherer = Gatherer::new(EVERY, move || {
+        let gatherer = Gatherer::new(REFRESH_INTERVAL, move || {
             let number = counting.fetch_add(1, SeqCst) + 1;
             Box::pin(async move {
                 match number {
@@ -147,20 +150,20 @@ mod tests {
                 }
             })
         });
-        // One who goes away at once does not take it with him.
-        gatherer.clone().begin();
+        // The reader that starts the refresh does not wait for it.
+        gatherer.clone().refresh_if_due();
         let readers = (0..100).map(|_| gatherer.latest());
         let began = Instant::now();
         for latest in futures::future::join_all(readers).await {
-            assert_eq!((latest.known.as_deref(), latest.failure), (Some(&1), None));
+            assert_eq!((latest.value.as_deref(), latest.error), (Some(&1), None));
         }
-        assert!(count.load(SeqCst) == 1 || began.elapsed() >= EVERY);
+        assert!(count.load(SeqCst) == 1 || began.elapsed() >= REFRESH_INTERVAL);
 
-        // When nobody answers, the last answer stays, and says so.
-        tokio::time::sleep_until(began + EVERY).await;
+        // A failed refresh keeps the last value and reports the error.
+        tokio::time::sleep_until(began + REFRESH_INTERVAL).await;
         let latest = gatherer.latest().await;
-        assert_eq!(latest.known.as_deref(), Some(&1));
-        assert_eq!(latest.failure.as_deref(), Some("nobody answers"));
+        assert_eq!(latest.value.as_deref(), Some(&1));
+        assert_eq!(latest.error.as_deref(), Some("nobody answers"));
         assert_eq!(count.load(SeqCst), 2);
     }
 }

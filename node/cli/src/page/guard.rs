@@ -1,7 +1,7 @@
-//! Who asks for a page, and whether he may change something.
+//! Authenticates the visitor of a page, and protects forms against other web sites.
 //!
-//! A browser does what any site tells it. So a page is shown only under a name of this machine: else a site could give itself its
-//! address, and read it. And a change needs besides the origin of a page of ours, and the secret word that stands in it.
+//! A page is served only under a name of this machine. Otherwise another site could point its own name at our address and read the page
+//! (DNS rebinding). A form must also come from our origin and carry the CSRF token of our page, in the field `word`.
 
 use super::Page;
 use super::frame::headers;
@@ -16,18 +16,18 @@ use understudy_ports::tls::Caller;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_protocol::tables::access::Right;
 
-/// Whoever asks for a page.
+/// The sender of a request.
 pub(super) struct Visitor {
-    /// An error: he shows nothing that counts.
+    /// The visitor's identity, or the reason why authentication failed.
     pub who: Result<Who, Failure>,
     caller: Option<Caller>,
     host: String,
     origin: Option<String>,
-    /// The secret word of the pages that he gets.
-    pub word: String,
-    /// Neither a certificate nor a token, where one is wanted.
-    pub shows_nothing: bool,
-    /// Whether he logged in with a token.
+    /// The CSRF token in this visitor's forms.
+    pub csrf: String,
+    /// Whether the visitor came over TLS with neither a certificate nor a token.
+    pub is_anonymous: bool,
+    /// Whether the visitor logged in with a token.
     pub logged_in: bool,
 }
 
@@ -37,60 +37,60 @@ impl FromRequestParts<Page> for Visitor {
     async fn from_request_parts(parts: &mut Parts, page: &Page) -> Result<Visitor, Response> {
         let caller = parts.extensions.get::<ConnectInfo<Caller>>();
         let caller = caller.map(|ConnectInfo(caller)| caller.clone());
-        let host = text(&parts.headers, header::HOST).unwrap_or_default();
-        // Over TLS the browser has compared the name with the certificate.
+        let host = header_text(&parts.headers, header::HOST).unwrap_or_default();
+        // Over TLS the browser has already checked the name against the certificate.
         let encrypted = caller.as_ref().is_some_and(Caller::is_encrypted);
-        if !encrypted && !is_name_of(&host, &page.names) {
+        if !encrypted && !is_name_of(&host, &page.host_names) {
             let why = "this page is shown only under a name or address of its machine, so that no other site can read it: \
                        use the address, or the name in listen.admin or advertise";
             return Err(refused(StatusCode::MISDIRECTED_REQUEST, why));
         }
         let login = page.logins.find(&parts.headers);
-        let mut shown = parts.headers.clone();
+        let mut credentials = parts.headers.clone();
         if let Some(login) = &login {
-            shown.insert(header::AUTHORIZATION, login.token.clone());
+            credentials.insert(header::AUTHORIZATION, login.token.clone());
         }
         let call = format!("page {}", parts.uri.path());
         let certificate = caller.as_ref().and_then(Caller::certificate);
-        let shows_nothing =
-            encrypted && certificate.is_none() && !shown.contains_key(header::AUTHORIZATION);
+        let is_anonymous =
+            encrypted && certificate.is_none() && !credentials.contains_key(header::AUTHORIZATION);
         Ok(Visitor {
-            who: page.access.who(caller.as_ref(), &shown, &call),
+            who: page.access.who(caller.as_ref(), &credentials, &call),
             caller,
             host,
-            origin: text(&parts.headers, header::ORIGIN),
-            shows_nothing,
+            origin: header_text(&parts.headers, header::ORIGIN),
+            is_anonymous,
             logged_in: login.is_some(),
-            word: login.map_or_else(|| page.word.clone(), |login| login.word),
+            csrf: login.map_or_else(|| page.csrf.clone(), |login| login.csrf),
         })
     }
 }
 
-fn text(headers: &HeaderMap, name: header::HeaderName) -> Option<String> {
+fn header_text(headers: &HeaderMap, name: header::HeaderName) -> Option<String> {
     headers.get(name)?.to_str().ok().map(str::to_string)
 }
 
-/// In words, where there is no page to show.
+/// Returns an error as plain text, without a page around it.
 pub(super) fn refused(status: StatusCode, why: &str) -> Response {
     (status, headers(), format!("{why}\n")).into_response()
 }
 
 impl Visitor {
-    /// Whoever may not read of the cluster gets another page instead: where to log in, or what he lacks.
+    /// Checks that the visitor may read the cluster's state. The error is a page with the login form or the missing permission.
     #[expect(
         clippy::result_large_err,
-        reason = "the error is the answer, made once and sent"
+        reason = "the error is the HTTP response, which is built once"
     )]
-    pub fn enter(&self, page: &Page) -> Result<&Who, Response> {
+    pub fn authorize(&self, page: &Page) -> Result<&Who, Response> {
         let who = self.who.as_ref().map_err(Clone::clone);
-        let may = who.and_then(|who| {
+        let allowed = who.and_then(|who| {
             if !page.knows_grants && self.is_encrypted() && !who.is_certified_admin() {
                 let why = "this process knows no grants, so its page is for admins by certificate: open that of a manager or a node";
                 return Err(Failure::no(Reason::PermissionDenied, why));
             }
             who.may(Right::Read, On::Cluster).map(|()| who)
         });
-        may.map_err(|failure| login::instead(page, self, &failure))
+        allowed.map_err(|failure| login::denied_page(page, self, &failure))
     }
 
     pub fn caller(&self) -> Option<&Caller> {
@@ -101,30 +101,30 @@ impl Visitor {
         self.caller.as_ref().is_some_and(Caller::is_encrypted)
     }
 
-    /// Why he may change nothing, whatever it is.
-    pub fn cannot_change(&self) -> Option<&'static str> {
+    /// Returns the reason why this connection may change nothing, regardless of permissions.
+    pub fn read_only_reason(&self) -> Option<&'static str> {
         let address = self.caller.as_ref().and_then(|caller| caller.address);
-        let here = address.is_some_and(|address| address.ip().to_canonical().is_loopback());
-        (!self.is_encrypted() && !here).then_some(
+        let is_local = address.is_some_and(|address| address.ip().to_canonical().is_loopback());
+        (!self.is_encrypted() && !is_local).then_some(
             "in plain text changes are taken from this machine only: open the page there, use TLS, or the command",
         )
     }
 
-    /// Whether a form is from a page of ours. An error says what to do.
+    /// Checks that a form came from one of our pages, over a connection that may make changes.
     #[expect(
         clippy::result_large_err,
-        reason = "the error is the answer, made once and sent"
+        reason = "the error is the HTTP response, which is built once"
     )]
-    pub fn check_form(&self, word: &str) -> Result<(), Response> {
-        if let Some(why) = self.cannot_change() {
+    pub fn check_form(&self, csrf: &str) -> Result<(), Response> {
+        if let Some(why) = self.read_only_reason() {
             return Err(refused(StatusCode::FORBIDDEN, why));
         }
         let origin = self.origin.as_deref().unwrap_or_default();
         if !is_origin_of(origin, &self.host, self.is_encrypted()) {
-            let why = "nothing was changed: the form is not from this page (its Origin is another one, or missing)";
+            let why = "nothing was changed: the form is not from this page (its Origin header is different or missing)";
             return Err(refused(StatusCode::FORBIDDEN, why));
         }
-        if !is_same(word, &self.word) {
+        if !is_same_secret(csrf, &self.csrf) {
             let why = "nothing was changed: the page is from before a restart or another login; load it again";
             return Err(refused(StatusCode::FORBIDDEN, why));
         }
@@ -132,21 +132,21 @@ impl Visitor {
     }
 }
 
-/// Whether a page of that origin came from us. Whoever is on the way can make one in plain text under the name of any host; a server
-/// before us may speak TLS in our place.
+/// Returns whether `origin` is ours. Over TLS an `http` origin is rejected, because anyone on the network path can forge such a page.
+/// Without TLS an `https` origin is accepted, because a proxy may terminate TLS for us.
 fn is_origin_of(origin: &str, host: &str, encrypted: bool) -> bool {
     let plain = origin.strip_prefix("http://").filter(|_| !encrypted);
     let origin = origin.strip_prefix("https://").or(plain);
     origin.is_some_and(|origin| origin.eq_ignore_ascii_case(host))
 }
 
-/// Takes as long wherever they differ.
-pub(super) fn is_same(one: &str, other: &str) -> bool {
+/// Compares in constant time.
+pub(super) fn is_same_secret(one: &str, other: &str) -> bool {
     let pairs = one.bytes().zip(other.bytes());
     one.len() == other.len() && pairs.fold(0, |different, (a, b)| different | (a ^ b)) == 0
 }
 
-/// A word that nobody can guess.
+/// Returns 256 random bits in hexadecimal.
 pub(super) fn secret() -> String {
     format!(
         "{:032x}{:032x}",
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_is_shown_under_the_names_of_its_machine() {
+    fn only_host_names_of_this_machine_are_accepted() {
         let names = ["db1.example.com".to_string()];
         for ours in [
             "127.0.0.1:7422",
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_form_over_tls_is_from_a_page_over_tls() {
+    fn a_form_over_tls_needs_an_https_origin() {
         let (host, encrypted) = ("db1:7422", true);
         assert!(is_origin_of("https://DB1:7422", host, encrypted));
         assert!(!is_origin_of("http://db1:7422", host, encrypted));
@@ -201,9 +201,11 @@ mod tests {
     }
 
     #[test]
-    fn words_are_compared_whole() {
-        let word = secret();
-        assert!(word.len() == 64 && is_same(&word, &word) && !is_same(&word, &secret()));
-        assert!(!is_same(&word, "") && !is_same(&word, &word[1..]));
+    fn a_part_of_a_secret_does_not_match() {
+        let csrf = secret();
+        assert!(
+            csrf.len() == 64 && is_same_secret(&csrf, &csrf) && !is_same_secret(&csrf, &secret())
+        );
+        assert!(!is_same_secret(&csrf, "") && !is_same_secret(&csrf, &csrf[1..]));
     }
 }

@@ -1,92 +1,55 @@
-//! A page that is being written.
+//! Fragments and text formats that several pages use.
 //!
-//! Markup is `'static`, so it stands in this program; everything else goes through [`Html::text`] and stays text, whatever is in it.
+//! Pages are `maud` templates, which escape every inserted value. Only the style sheet and the script are inserted unescaped.
 
+use maud::{Markup, html};
 use std::fmt::{self, Display, Write};
 use understudy_ports::clock::utc;
 use understudy_ports::json::to_text;
 
-#[derive(Debug, Default)]
-pub(super) struct Html(String);
-
-impl Html {
-    pub fn markup(&mut self, fixed: &'static str) -> &mut Html {
-        self.0.push_str(fixed);
-        self
-    }
-
-    /// Also inside of an attribute's quotes.
-    pub fn text(&mut self, shown: impl Display) -> &mut Html {
-        // Writing into a string does not fail.
-        let _ = write!(Escaped(&mut self.0), "{shown}");
-        self
-    }
-
-    /// A sentence of ours. Commands in it, between backticks, look like commands.
-    pub fn prose(&mut self, sentence: &str) -> &mut Html {
-        for (index, part) in sentence.split('`').enumerate() {
-            match index % 2 {
-                0 => self.text(part),
-                _ => self.markup("<code>").text(part).markup("</code>"),
-            };
-        }
-        self
-    }
-
-    /// What users wrote: its direction does not change that of its surroundings.
-    pub fn data(&mut self, bytes: &[u8]) -> &mut Html {
-        let all = to_text(bytes);
-        let cut = all.char_indices().nth(DATA_CHARACTERS_MAX);
-        self.markup("<bdi>").text(match cut {
-            Some((end, _)) => &all[..end],
-            None => &all,
-        });
-        if cut.is_some() {
-            self.markup("<i> … of ").text(count(bytes.len() as u64));
-            self.markup(" bytes</i>");
-        }
-        self.markup("</bdi>")
-    }
-
-    pub fn add(&mut self, other: &Html) -> &mut Html {
-        self.0.push_str(&other.0);
-        self
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    pub fn into_string(self) -> String {
-        self.0
-    }
-}
-
-/// What is shown of one value; commands print it whole.
+/// The maximum number of characters displayed of one key or value. The command line prints all of it.
 const DATA_CHARACTERS_MAX: usize = 2_000;
 
-struct Escaped<'a>(&'a mut String);
-
-impl Write for Escaped<'_> {
-    fn write_str(&mut self, text: &str) -> fmt::Result {
-        for character in text.chars() {
-            match character {
-                '&' => self.0.push_str("&amp;"),
-                '<' => self.0.push_str("&lt;"),
-                '>' => self.0.push_str("&gt;"),
-                '"' => self.0.push_str("&quot;"),
-                '\'' => self.0.push_str("&#39;"),
-                other => self.0.push(other),
-            }
+/// Renders one of our own messages. Text between backticks becomes `<code>`.
+pub(super) fn prose(message: &str) -> Markup {
+    html! {
+        @for (index, part) in message.split('`').enumerate() {
+            @if index % 2 == 0 { (part) } @else { code { (part) } }
         }
-        Ok(())
     }
 }
 
-/// A value in the query of an address.
-pub(super) struct Query<'a>(pub &'a str);
+/// Renders user data, truncated if it is long. `<bdi>` keeps right-to-left text from reordering its surroundings.
+pub(super) fn data(bytes: &[u8]) -> Markup {
+    let text = to_text(bytes);
+    html! {
+        bdi {
+            @if let Some((end, _)) = text.char_indices().nth(DATA_CHARACTERS_MAX) {
+                (&text[..end]) i { " … of " (count(bytes.len() as u64)) " bytes" }
+            } @else {
+                (text)
+            }
+        }
+    }
+}
 
-impl Display for Query<'_> {
+pub(super) fn hidden_input(name: &str, value: &str) -> Markup {
+    html! { input type="hidden" name=(name) value=(value); }
+}
+
+/// Renders the search field for shards and failovers.
+pub(super) fn search_input(query: &str) -> Markup {
+    html! { label { "Namespace, namespace/shard or node" input type="search" name="q" maxlength="300" value=(query); } }
+}
+
+pub(super) fn alert(message: &str) -> Markup {
+    html! { div.note.bad role="alert" { p { (message) } } }
+}
+
+/// Percent-encodes a value for the query of a URL.
+pub(super) struct UrlEncoded<'a>(pub &'a str);
+
+impl Display for UrlEncoded<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for byte in self.0.bytes() {
             match byte {
@@ -100,12 +63,12 @@ impl Display for Query<'_> {
     }
 }
 
-/// A moment in a table, whose page says that it is in UTC.
-pub(super) fn moment(unix_ms: u64) -> String {
+/// Formats a time without its zone. The footer of every page says that times are in UTC.
+pub(super) fn timestamp(unix_ms: u64) -> String {
     utc(unix_ms).replace('T', " ").replace('Z', "")
 }
 
-/// `12,345`
+/// Formats a number like `12,345`.
 pub(super) fn count(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
@@ -118,7 +81,7 @@ pub(super) fn count(number: u64) -> String {
     text
 }
 
-/// `1 shard`, `2 shards`
+/// Formats a number with its noun, like `1 shard` or `2 shards`.
 pub(super) fn counted(number: u64, one: &str, many: &str) -> String {
     format!("{} {}", count(number), if number == 1 { one } else { many })
 }
@@ -128,35 +91,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_users_wrote_stays_text() {
-        let mut html = Html::default();
-        html.markup("<a title=\"")
-            .text("\"><script>'&")
-            .markup("\">");
-        html.data(b"<img src=x onerror=alert(1)>");
+    fn user_data_is_escaped() {
         assert_eq!(
-            html.into_string(),
-            "<a title=\"&quot;&gt;&lt;script&gt;&#39;&amp;\"><bdi>&lt;img src=x onerror=alert(1)&gt;</bdi>"
+            hidden_input("a", "\"><script>&").into_string(),
+            "<input type=\"hidden\" name=\"a\" value=\"&quot;&gt;&lt;script&gt;&amp;\">"
         );
         assert_eq!(
-            Query("0/a:1@2.3&x=ü").to_string(),
+            data(b"<img src=x onerror=alert(1)>").into_string(),
+            "<bdi>&lt;img src=x onerror=alert(1)&gt;</bdi>"
+        );
+        assert_eq!(
+            UrlEncoded("0/a:1@2.3&x=ü").to_string(),
             "0%2Fa%3A1%402.3%26x%3D%C3%BC"
         );
     }
 
     #[test]
-    fn a_command_in_a_sentence_looks_like_one() {
-        let mut html = Html::default();
-        html.prose("run `understudy get <a>` there");
+    fn backticks_become_code() {
+        let html = prose("run `understudy get <a>` there");
         let expected = "run <code>understudy get &lt;a&gt;</code> there";
         assert_eq!(html.into_string(), expected);
     }
 
     #[test]
-    fn long_values_are_cut_between_characters() {
-        let mut html = Html::default();
-        html.data("ü".repeat(DATA_CHARACTERS_MAX + 1).as_bytes());
-        let text = html.into_string();
+    fn long_values_are_truncated_at_a_character_boundary() {
+        let text = data("ü".repeat(DATA_CHARACTERS_MAX + 1).as_bytes()).into_string();
         assert!(text.ends_with("ü<i> … of 4,002 bytes</i></bdi>"), "{text}");
     }
 

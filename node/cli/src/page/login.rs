@@ -1,15 +1,16 @@
-//! Logging in with a token, where a browser shows no certificate.
+//! Login with an access token, for browsers without a client certificate.
 //!
-//! The token stays in this process: the browser keeps a cookie that names the login. It is asked for each page whether the token still
-//! counts, so a login ends with it.
+//! The token stays in this process, and the browser gets a cookie with a random login id. The token is checked on every request, so a
+//! login ends when its token does.
 
 use super::Page;
-use super::frame::{Tab, page_as};
-use super::guard::{Visitor, is_same, refused, secret};
-use super::html::Html;
+use super::frame::{Tab, render_with_status};
+use super::guard::{Visitor, is_same_secret, refused, secret};
+use super::html::{alert, hidden_input};
 use axum::extract::{Form, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
+use maud::{Markup, html};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use std::collections::VecDeque;
@@ -18,21 +19,21 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::PAGE_LOGINS_MAX;
 
 pub(super) struct Logins {
-    /// A browser gives the cookies of a host to all of its ports: each process has a name of its own.
+    /// The name of the cookie. It includes the port, because a browser sends a host's cookies to all of its ports.
     cookie: String,
     open: Mutex<VecDeque<(String, Login)>>,
 }
 
 #[derive(Clone)]
 pub(super) struct Login {
-    /// As the header `authorization` has it.
+    /// The token, as the value of an `authorization` header.
     pub token: HeaderValue,
-    /// That of the pages which this login gets.
-    pub word: String,
+    /// The CSRF token in this login's forms.
+    pub csrf: String,
 }
 
 impl Logins {
-    /// `port`: that of the page.
+    /// `port` is the admin port.
     pub fn new(port: u16) -> Logins {
         Logins {
             cookie: format!("__Host-understudy-{port}"),
@@ -41,13 +42,13 @@ impl Logins {
     }
 
     pub fn find(&self, headers: &HeaderMap) -> Option<Login> {
-        let name = self.named(headers)?;
+        let id = self.login_id(headers)?;
         let open = self.open.lock();
-        let found = open.iter().find(|(known, _)| is_same(known, &name));
+        let found = open.iter().find(|(known, _)| is_same_secret(known, &id));
         found.map(|(_, login)| login.clone())
     }
 
-    fn named(&self, headers: &HeaderMap) -> Option<String> {
+    fn login_id(&self, headers: &HeaderMap) -> Option<String> {
         let cookies = headers.get_all(header::COOKIE).iter();
         let mut cookies = cookies
             .filter_map(|cookies| cookies.to_str().ok())
@@ -57,114 +58,113 @@ impl Logins {
         value.map(str::to_string)
     }
 
-    /// Beyond the limit the oldest one ends.
+    /// Starts a login and returns its cookie. At the limit, the oldest login is evicted.
     fn begin(&self, token: HeaderValue) -> HeaderValue {
-        let name = secret();
+        let id = secret();
         let login = Login {
             token,
-            word: secret(),
+            csrf: secret(),
         };
         let mut open = self.open.lock();
-        open.push_back((name.clone(), login));
+        open.push_back((id.clone(), login));
         if open.len() > PAGE_LOGINS_MAX {
             open.pop_front();
         }
-        self.cookie(&name, "")
+        self.cookie(&id, "")
     }
 
     fn end(&self, headers: &HeaderMap) -> HeaderValue {
-        let name = self.named(headers).unwrap_or_default();
-        self.open.lock().retain(|(known, _)| !is_same(known, &name));
+        let id = self.login_id(headers).unwrap_or_default();
+        self.open
+            .lock()
+            .retain(|(known, _)| !is_same_secret(known, &id));
         self.cookie("", "; Max-Age=0")
     }
 
-    fn cookie(&self, value: &str, ends: &str) -> HeaderValue {
+    fn cookie(&self, value: &str, expiry: &str) -> HeaderValue {
         let cookie = &self.cookie;
-        let text = format!("{cookie}={value}; Path=/; Secure; HttpOnly; SameSite=Strict{ends}");
-        HeaderValue::from_str(&text).expect("it is plain text")
+        let text = format!("{cookie}={value}; Path=/; Secure; HttpOnly; SameSite=Strict{expiry}");
+        HeaderValue::from_str(&text).expect("the cookie is ASCII")
     }
 }
 
-/// The page for somebody who may not see the one that he wants.
-pub(super) fn instead(page: &Page, visitor: &Visitor, failure: &Failure) -> Response {
-    match visitor.shows_nothing {
-        // He has done nothing wrong yet.
-        true => form(page, visitor, failure, Html::default()),
-        false => refused_to(page, visitor, failure),
-    }
+/// Returns the page for a visitor who is denied access. A visitor who presented no credentials sees no error message.
+pub(super) fn denied_page(page: &Page, visitor: &Visitor, failure: &Failure) -> Response {
+    login_page(page, visitor, failure, !visitor.is_anonymous)
 }
 
-fn refused_to(page: &Page, visitor: &Visitor, failure: &Failure) -> Response {
-    let mut why = Html::default();
-    why.markup("<div class=\"note bad\" role=\"alert\"><p>")
-        .text(&failure.message)
-        .markup("</p></div>\n");
-    form(page, visitor, failure, why)
-}
-
-fn form(page: &Page, visitor: &Visitor, failure: &Failure, mut html: Html) -> Response {
-    if failure.reason == Reason::Unauthenticated && visitor.is_encrypted() {
-        html.markup("<p>Show a token, as <code>understudy token create</code> gives it, or let the browser show a certificate of the cluster.</p>")
-            .markup("<form method=\"post\" action=\"login\" class=\"search\"><label>Token")
-            .markup("<input type=\"password\" name=\"token\" required autocomplete=\"off\" autofocus></label>")
-            .markup("<input type=\"hidden\" name=\"word\" value=\"")
-            .text(&visitor.word)
-            .markup("\"><button class=\"main\">Log in</button></form>");
-    }
-    html.add(&log_out(visitor));
+fn login_page(page: &Page, visitor: &Visitor, failure: &Failure, show_error: bool) -> Response {
+    let body = html! {
+        @if show_error { (alert(&failure.message)) }
+        @if failure.reason == Reason::Unauthenticated && visitor.is_encrypted() {
+            p {
+                "Show a token, as " code { "understudy token create" }
+                " gives it, or let the browser show a certificate of the cluster."
+            }
+            form.search method="post" action="login" {
+                label { "Token" input type="password" name="token" required autocomplete="off" autofocus; }
+                (hidden_input("word", &visitor.csrf))
+                button.main { "Log in" }
+            }
+        }
+        (logout_form(visitor))
+    };
     let status = status_of(failure);
-    page_as(status, &page.process, Tab::Overview, "Log in", &html)
+    render_with_status(status, &page.process, Tab::Overview, "Log in", &body)
 }
 
-/// For somebody who logged in.
-pub(super) fn log_out(visitor: &Visitor) -> Html {
-    let mut html = Html::default();
-    if visitor.logged_in {
-        html.markup(
-            "<form method=\"post\" action=\"logout\"><input type=\"hidden\" name=\"word\" value=\"",
-        )
-        .text(&visitor.word)
-        .markup("\"><button>Log out</button></form>");
+pub(super) fn logout_form(visitor: &Visitor) -> Markup {
+    html! {
+        @if visitor.logged_in {
+            form method="post" action="logout" { (hidden_input("word", &visitor.csrf)) button { "Log out" } }
+        }
     }
-    html
 }
 
 #[derive(Deserialize)]
 pub(super) struct LoginForm {
     #[serde(default)]
     token: String,
-    word: String,
+    #[serde(rename = "word")]
+    csrf: String,
 }
 
 pub(super) async fn log_in(
     State(page): State<Page>,
     visitor: Visitor,
     headers: HeaderMap,
-    Form(shown): Form<LoginForm>,
+    Form(form): Form<LoginForm>,
 ) -> Result<Response, Response> {
-    visitor.check_form(&shown.word)?;
+    visitor.check_form(&form.csrf)?;
     if !visitor.is_encrypted() {
-        let why = "a token is taken over TLS only, so that nobody on the way can read it";
+        let why = "tokens are accepted only over TLS, so that they cannot be intercepted";
         return Err(refused(StatusCode::FORBIDDEN, why));
     }
-    let token = HeaderValue::from_str(&format!("Bearer {}", shown.token.trim()));
-    let token = token.map_err(|_| refused(StatusCode::BAD_REQUEST, "that is no token"))?;
-    let mut asked = headers.clone();
-    asked.insert(header::AUTHORIZATION, token.clone());
-    let who = page.access.who(visitor.caller(), &asked, "page /login");
-    who.map_err(|failure| refused_to(&page, &visitor, &failure))?;
+    let token = HeaderValue::from_str(&format!("Bearer {}", form.token.trim()));
+    let token = token.map_err(|_| {
+        refused(
+            StatusCode::BAD_REQUEST,
+            "the token contains invalid characters",
+        )
+    })?;
+    let mut credentials = headers.clone();
+    credentials.insert(header::AUTHORIZATION, token.clone());
+    let who = page
+        .access
+        .who(visitor.caller(), &credentials, "page /login");
+    who.map_err(|failure| login_page(&page, &visitor, &failure, true))?;
     page.logins.end(&headers);
     let cookie = page.logins.begin(token);
     Ok(([(header::SET_COOKIE, cookie)], Redirect::to("./")).into_response())
 }
 
-pub(super) async fn end(
+pub(super) async fn log_out(
     State(page): State<Page>,
     visitor: Visitor,
     headers: HeaderMap,
-    Form(shown): Form<LoginForm>,
+    Form(form): Form<LoginForm>,
 ) -> Result<Response, Response> {
-    visitor.check_form(&shown.word)?;
+    visitor.check_form(&form.csrf)?;
     let cookie = page.logins.end(&headers);
     Ok(([(header::SET_COOKIE, cookie)], Redirect::to("./")).into_response())
 }
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_login_is_known_by_its_cookie_until_it_ends_or_makes_room() {
+    fn a_cookie_finds_its_login_until_logout_or_eviction() {
         let logins = Logins::new(7422);
         let token = HeaderValue::from_static("Bearer x");
         let first = logins.begin(token.clone());

@@ -1,12 +1,13 @@
-//! The page on the admin port: what people see of the cluster in a browser, and where they decide conflicts and cancel updates.
+//! The web page on the admin port. Operators use it to see the cluster's state, decide conflicts and cancel updates.
 //!
-//! It asks the cluster with this process's own certificate, as programs do, and shows a visitor what he may see himself. Pages are made
-//! here and need no other file; a small script keeps them up to date. Whoever adds one keeps its work bounded, whatever the number of
-//! shards and readers: [`gatherer`] has the facts, [`guard`] says who asks, [`html`] keeps what users wrote text.
+//! The page queries the cluster as an ordinary client, with this process's certificate, and shows only what the visitor is permitted to
+//! read. Pages are rendered here and need no other file; a small script refreshes them. A new page must keep its work bounded for any
+//! number of shards and visitors. [`gatherer`] caches the cluster's responses, [`guard`] authenticates visitors, and [`html`] has shared
+//! fragments.
 //!
-//! It works below any path that ends in a slash, as behind a proxy. Nodes report ten times a second, so copies of a busy shard always seem
-//! some records behind. When no manager answers, it shows what it knew last, and says so. An agent looks for managers' public ports just
-//! before the internal ones that it knows, and shows itself alone where there are none.
+//! The page works below any path that ends in a slash, as behind a proxy. Nodes report ten times a second, so the replicas of a busy
+//! shard always appear a few records behind. If no manager responds, the page shows the last known state with a warning. An agent
+//! assumes that a manager's public port is just below its internal port, and shows only its own state if it finds none.
 
 mod conflict;
 mod conflicts;
@@ -32,7 +33,7 @@ use conflicts::OpenConflicts;
 use facts::Facts;
 use gatherer::Gatherer;
 use login::Logins;
-use request::Requests;
+use request::RequestSigner;
 use std::sync::Arc;
 use std::time::Duration;
 use subscribers::Distributions;
@@ -41,28 +42,29 @@ use understudy_client::{Client, Settings};
 use understudy_ports::access::Access;
 use understudy_ports::admin::Admin;
 
-/// Forms are small.
 const FORM_BYTES_MAX: usize = 64 * 1024;
-/// How long a question to the cluster may take. A reader is shown what there is before.
+/// The deadline of a request to the cluster. A visitor gets cached data sooner, if there is any.
 const DEADLINE: Duration = Duration::from_secs(4);
+const NO_ENDPOINT: &str =
+    "this process knows no public port of the cluster; open the page of a manager or a node";
 
-/// What a page is made of, and whose it is.
+/// The configuration of the page, and the process that serves it.
 #[derive(Debug)]
 pub struct About {
-    /// Like `node n1`.
+    /// A name like `node n1`.
     pub process: String,
-    /// host:port of public ports at which the cluster is asked. Empty: nobody can be asked.
+    /// The public endpoints (`host:port`) at which the cluster is queried. If empty, the page shows only this process.
     pub ask: Vec<String>,
-    /// host:port under which the machine is known.
+    /// The addresses (`host:port`) under which this machine is known.
     pub addresses: Vec<String>,
-    /// False: the process has no tables that say who may do what. Then only admins get in over TLS.
+    /// Whether the process has the cluster's grants. Without them, only admins get access over TLS.
     pub knows_grants: bool,
-    /// The port of the page.
+    /// The admin port, on which the page is served.
     pub port: u16,
     pub tls: Option<Tls>,
 }
 
-/// Clones share everything.
+/// The state of the request handlers. Clones share it.
 #[derive(Clone)]
 pub struct Page {
     inner: Arc<Inner>,
@@ -70,19 +72,19 @@ pub struct Page {
 
 pub struct Inner {
     process: String,
-    names: Vec<String>,
+    host_names: Vec<String>,
     admin: Admin,
     access: Access,
     knows_grants: bool,
     logins: Logins,
-    /// The secret word of pages for those who did not log in.
-    word: String,
-    requests: Requests,
-    cluster: Option<Asked>,
+    /// The CSRF token in the forms of visitors who have not logged in.
+    csrf: String,
+    signer: RequestSigner,
+    cluster: Option<Cluster>,
 }
 
-/// The cluster, for those who can ask it.
-struct Asked {
+/// A client of the cluster, and the caches of its responses.
+struct Cluster {
     client: Client,
     facts: Arc<Gatherer<Facts>>,
     conflicts: Arc<Gatherer<OpenConflicts>>,
@@ -98,7 +100,7 @@ impl std::ops::Deref for Page {
 }
 
 impl Page {
-    /// An error: an address is none.
+    /// Fails if an endpoint is not a valid address.
     pub async fn new(about: About, admin: Admin, access: Access) -> Result<Page, String> {
         let cluster = match about.ask.is_empty() {
             true => None,
@@ -111,7 +113,7 @@ impl Page {
                 };
                 let client = Client::connect_with(&about.ask, settings).await;
                 let client = client.map_err(|error| error.to_string())?;
-                Some(Asked {
+                Some(Cluster {
                     facts: facts::gatherer(client.clone()),
                     conflicts: conflicts::gatherer(client.clone()),
                     subscribers: subscribers::gatherer(client.clone()),
@@ -125,18 +127,18 @@ impl Page {
             .nodename()
             .to_string_lossy()
             .into_owned();
-        let names: Vec<String> = hosts.chain([machine]).collect();
-        admin.set_names(names.clone());
+        let host_names: Vec<String> = hosts.chain([machine]).collect();
+        admin.set_names(host_names.clone());
         Ok(Page {
             inner: Arc::new(Inner {
                 process: about.process,
-                names,
+                host_names,
                 admin,
                 access,
                 knows_grants: about.knows_grants,
                 logins: Logins::new(about.port),
-                word: guard::secret(),
-                requests: Requests::new(),
+                csrf: guard::secret(),
+                signer: RequestSigner::new(),
                 cluster,
             }),
         })
@@ -151,18 +153,16 @@ impl Page {
             .route("/conflict", get(conflict::show).post(decide::decide))
             .route("/subscribers", get(subscribers::show).post(updates::cancel))
             .route("/login", post(login::log_in))
-            .route("/logout", post(login::end))
+            .route("/logout", post(login::log_out))
             .layer(DefaultBodyLimit::max(FORM_BYTES_MAX))
             .with_state(self)
     }
 
-    /// What the cluster is like; without anybody to ask, why that is not known.
+    /// Returns the cluster's state, or the reason why it is unknown.
     async fn facts(&self) -> gatherer::Latest<Facts> {
         match &self.cluster {
-            Some(asked) => asked.facts.latest().await,
-            None => gatherer::Latest::unknown(
-                "this process knows no public port of the cluster; open the page of a manager or a node",
-            ),
+            Some(cluster) => cluster.facts.latest().await,
+            None => gatherer::Latest::unknown(NO_ENDPOINT),
         }
     }
 }

@@ -1,94 +1,79 @@
-//! The first page: how the cluster is, its members, and this process.
+//! The overview page: the cluster's health, its members, and the status of this process.
 
 use super::Page;
 use super::facts::{Facts, Trouble};
-use super::failovers::rows as failover_rows;
-use super::frame::{Tab, page, standing};
+use super::failovers::table as failover_table;
+use super::frame::{Tab, render, staleness_note};
 use super::guard::Visitor;
-use super::html::{Html, count, counted};
-use super::login::log_out;
+use super::html::{UrlEncoded, count, counted, prose};
+use super::login::logout_form;
 use axum::extract::State;
 use axum::response::Response;
+use maud::{Markup, html};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use understudy_client::v1::{ManagerInfo, NodeInfo};
 
-/// Of the latest changes of primaries.
-const FAILOVERS: usize = 5;
+/// The number of recent failovers on this page.
+const FAILOVERS_MAX: usize = 5;
 
-pub(super) async fn show(State(this): State<Page>, visitor: Visitor) -> Result<Response, Response> {
-    visitor.enter(&this)?;
-    let latest = this.facts().await;
-    let mut html = Html::default();
-    html.markup("<div data-live=\"standing\" aria-live=\"polite\">")
-        .add(&standing(&latest));
-    // What was missing before nobody answered says little.
-    if let (Some(facts), None) = (&latest.known, &latest.failure) {
-        html.add(&missing(facts));
-    }
-    html.markup("</div>\n");
-    if let Some(facts) = &latest.known {
-        html.markup("<div data-live=\"cards\">")
-            .add(&cards(facts))
-            .markup("</div>\n<h2>Shards</h2><div data-live=\"map\">");
-        html.add(&map(facts))
-            .markup("</div>\n<h2>Nodes</h2><div class=\"scroll\" data-live=\"nodes\">");
-        html.add(&nodes(facts))
-            .markup("</div>\n<h2>Managers</h2><div class=\"scroll\" data-live=\"managers\">");
-        html.add(&managers(facts)).markup("</div>\n");
-        if let Some(found) = facts
-            .failovers
-            .as_ref()
-            .filter(|found| !found.failovers.is_empty())
-        {
-            html.markup("<h2>Latest failovers</h2><div class=\"scroll\" data-live=\"failovers\">");
-            let latest = found.failovers.iter().take(FAILOVERS);
-            html.add(&failover_rows(facts, latest)).markup("</div>\n");
+pub(super) async fn show(State(page): State<Page>, visitor: Visitor) -> Result<Response, Response> {
+    visitor.authorize(&page)?;
+    let latest = page.facts().await;
+    let body = html! {
+        div data-live="standing" aria-live="polite" {
+            (staleness_note(&latest))
+            // The health report is left out after a failed refresh, because it is out of date.
+            @if let (Some(facts), None) = (&latest.value, &latest.error) { (health(facts)) }
         }
-    }
-    html.markup("<h2>This process</h2><div data-live=\"process\">")
-        .add(&process(&this))
-        .markup("</div>\n");
-    html.markup("<p class=\"soft\">For programs: <a href=\"status\">status</a>, <a href=\"metrics\">metrics</a>, <a href=\"readyz\">readiness</a></p>");
-    html.add(&log_out(&visitor));
-    Ok(page(&this.process, Tab::Overview, "Overview", &html))
+        @if let Some(facts) = &latest.value {
+            div data-live="cards" { (cards(facts)) }
+            h2 { "Shards" }
+            div data-live="map" { (shard_map(facts)) }
+            h2 { "Nodes" }
+            div.scroll data-live="nodes" { (nodes(facts)) }
+            h2 { "Managers" }
+            div.scroll data-live="managers" { (managers(facts)) }
+            @if let Some(history) = facts.failovers.as_ref().filter(|history| !history.failovers.is_empty()) {
+                h2 { "Latest failovers" }
+                div.scroll data-live="failovers" { (failover_table(facts, history.failovers.iter().take(FAILOVERS_MAX))) }
+            }
+        }
+        h2 { "This process" }
+        div data-live="process" { (process(&page)) }
+        p.soft {
+            "For programs: " a href="status" { "status" } ", " a href="metrics" { "metrics" } ", " a href="readyz" { "readiness" }
+        }
+        (logout_form(&visitor))
+    };
+    Ok(render(&page.process, Tab::Overview, "Overview", &body))
 }
 
-fn missing(facts: &Facts) -> Html {
-    let mut html = Html::default();
+fn health(facts: &Facts) -> Markup {
     let status = &facts.status;
-    if status.missing.is_empty() {
-        if facts.unconfirmed.is_none() {
-            html.markup("<div class=\"note\"><p>Nothing is missing.</p></div>");
-        }
-    } else {
-        html.markup("<div class=\"note bad\"><ul>");
-        for why in &status.missing {
-            html.markup("<li>").prose(why).markup("</li>");
-        }
-        html.markup("</ul></div>");
-    }
     let level = status.feature_level.iter();
     let waits = level.flat_map(|level| &level.waits_for);
     let warnings: Vec<&String> = status.certificates_ending.iter().chain(waits).collect();
-    if !warnings.is_empty() {
-        html.markup("<div class=\"note warn\"><ul>");
-        for why in warnings {
-            html.markup("<li>").prose(why).markup("</li>");
+    html! {
+        @if !status.missing.is_empty() {
+            div.note.bad { ul { @for problem in &status.missing { li { (prose(problem)) } } } }
+        } @else if facts.unconfirmed.is_none() {
+            div.note { p { "Nothing is missing." } }
         }
-        html.markup("</ul></div>");
+        @if !warnings.is_empty() {
+            div.note.warn { ul { @for warning in warnings { li { (prose(warning)) } } } }
+        }
     }
-    html
 }
 
-fn cards(facts: &Facts) -> Html {
+fn cards(facts: &Facts) -> Markup {
     let status = &facts.status;
     let voters = status
         .managers
         .iter()
         .filter(|manager| manager.voter)
         .count();
-    let led = match status.leader {
+    let leader_text = match status.leader {
         0 => "none leads".to_string(),
         leader => format!("manager {leader} leads"),
     };
@@ -97,7 +82,7 @@ fn cards(facts: &Facts) -> Html {
         status.open_cuts > 0 && status.nodes_up < status.nodes_total,
     );
     let all = [
-        ("Managers", voters.to_string(), led),
+        ("Managers", voters.to_string(), leader_text),
         (
             "Nodes",
             format!("{} of {}", status.nodes_up, status.nodes_total),
@@ -119,22 +104,15 @@ fn cards(facts: &Facts) -> Html {
             format!("revision {}", status.revision),
         ),
     ];
-    let mut html = Html::default();
-    html.markup("<dl class=\"cards\">");
-    for (name, number, more) in all {
-        html.markup("<div><dt>")
-            .markup(name)
-            .markup("</dt><dd>")
-            .text(number);
-        html.markup("<small>")
-            .text(more)
-            .markup("</small></dd></div>");
+    html! {
+        dl.cards { @for (name, value, detail) in all { div { dt { (name) } dd { (value) small { (detail) } } } } }
     }
-    html.markup("</dl>");
-    html
 }
 
-/// `more`: nodes that are away may have some, too. Whoever reads that there are none declares such a node lost.
+/// Describes the number of orphans: writes that a failover cut off and that wait to be resubmitted.
+///
+/// `more` means that nodes which are down may hold further ones. The text must say so, because an operator who reads that there are none
+/// may declare such a node lost.
 fn orphans(known: Option<u64>, more: bool) -> String {
     let waiting = |orphans| counted(orphans, "write waits", "writes wait");
     match (known, more) {
@@ -149,85 +127,55 @@ fn orphans(known: Option<u64>, more: bool) -> String {
     }
 }
 
-/// A square for each shard. Neighbours of a kind are one shape, so that ten thousand cost no more than ten.
-fn map(facts: &Facts) -> Html {
+/// Draws a square for each shard. Adjacent squares of one colour form one shape, so the SVG stays small with ten thousand shards.
+fn shard_map(facts: &Facts) -> Markup {
     const STEP: usize = 10;
-    let shards = &facts.shards;
-    let troubled: Vec<(usize, Trouble)> = shards
-        .iter()
-        .enumerate()
-        .filter_map(|(at, shard)| Some((at, Trouble::of(shard)?)))
-        .collect();
-    let mut html = Html::default();
-    if shards.is_empty() {
-        html.markup("<p class=\"soft\">There is no namespace yet: <code>understudy namespace create NAME</code></p>");
-        return html;
+    let total = facts.shards.len();
+    if total == 0 {
+        return html! { p.soft { "There is no namespace yet: " code { "understudy namespace create NAME" } } };
     }
-    // Three times as wide as high, and never larger than a handful.
-    let columns = (1..)
-        .find(|columns| columns * columns >= 3 * shards.len())
-        .unwrap_or(1)
-        .max(40);
-    let (whole, rest) = (shards.len() / columns, shards.len() % columns);
-    let height = (whole + usize::from(rest > 0)) * STEP;
-    html.markup("<svg viewBox=\"0 0 ")
-        .text(columns * STEP)
-        .markup(" ")
-        .text(height);
-    html.markup("\" role=\"img\" aria-label=\"")
-        .text(summary(shards.len(), &troubled));
-    html.markup("\"><defs>");
-    for (class, side) in [("fine", "8"), ("warn", "9"), ("bad", "9")] {
-        html.markup("<pattern id=\"")
-            .markup(class)
-            .markup("\" width=\"10\" height=\"10\" patternUnits=\"userSpaceOnUse\"><rect class=\"")
-            .markup(class);
-        html.markup("\" width=\"")
-            .markup(side)
-            .markup("\" height=\"")
-            .markup(side)
-            .markup("\"/></pattern>");
-    }
-    html.markup("</defs>");
-    for (top, width, rows) in [(0, columns, whole), (whole, rest, usize::from(rest > 0))] {
-        html.markup("<rect fill=\"url(#fine)\" y=\"")
-            .text(top * STEP)
-            .markup("\" width=\"");
-        html.text(width * STEP)
-            .markup("\" height=\"")
-            .text(rows * STEP)
-            .markup("\"/>");
-    }
-    for class in ["warn", "bad"] {
-        let of_class = troubled
-            .iter()
-            .filter(|(_, trouble)| trouble.class() == class);
-        html.markup("<path fill=\"url(#")
-            .markup(class)
-            .markup(")\" d=\"");
-        for (from, length) in runs(of_class.map(|(at, _)| *at), columns) {
-            let (left, top) = (from % columns * STEP, from / columns * STEP);
-            let width = length * STEP;
-            html.text(format_args!("M{left} {top}h{width}v10h-{width}z"));
+    let shards = facts.shards.iter().enumerate();
+    let troubled = shards.filter_map(|(index, shard)| Some((index, Trouble::of(shard)?)));
+    let troubled: Vec<(usize, Trouble)> = troubled.collect();
+    // The map is three times as wide as high. At least 40 columns keep the squares small.
+    let columns = (1..).find(|columns| columns * columns >= 3 * total);
+    let columns = columns.unwrap_or(1).max(40);
+    let (full_rows, rest) = (total / columns, total % columns);
+    let summary = summary(total, &troubled);
+    let path = |class: &str| -> String {
+        let squares = troubled.iter().filter(|(_, one)| one.class() == class);
+        let runs = runs(squares.map(|(index, _)| *index), columns).into_iter();
+        let shapes = runs.map(|(from, length)| {
+            let (left, top, width) = (from % columns * STEP, from / columns * STEP, length * STEP);
+            format!("M{left} {top}h{width}v10h-{width}z")
+        });
+        shapes.collect()
+    };
+    html! {
+        svg viewBox={ "0 0 " (columns * STEP) " " (total.div_ceil(columns) * STEP) } role="img" aria-label=(summary) {
+            defs {
+                @for (class, side) in [("fine", 8), ("warn", 9), ("bad", 9)] {
+                    pattern id=(class) width="10" height="10" patternUnits="userSpaceOnUse" {
+                        rect class=(class) width=(side) height=(side) {}
+                    }
+                }
+            }
+            @for (top, width, rows) in [(0, columns, full_rows), (full_rows, rest, usize::from(rest > 0))] {
+                rect fill="url(#fine)" y=(top * STEP) width=(width * STEP) height=(rows * STEP) {}
+            }
+            @for class in ["warn", "bad"] { path fill={ "url(#" (class) ")" } d=(path(class)) {} }
         }
-        html.markup("\"/>");
+        p { (summary) @if !troubled.is_empty() { " " a href="shards?show=troubled" { "Show these" } } }
     }
-    html.markup("</svg><p>")
-        .text(summary(shards.len(), &troubled));
-    if !troubled.is_empty() {
-        html.markup(" <a href=\"shards?show=troubled\">Show these</a>");
-    }
-    html.markup("</p>");
-    html
 }
 
-/// Neighbours in a row are one piece: where each begins, and how many they are.
-fn runs(places: impl Iterator<Item = usize>, columns: usize) -> Vec<(usize, usize)> {
+/// Merges adjacent indexes within a row of the map. Returns the start and the length of each run.
+fn runs(indexes: impl Iterator<Item = usize>, columns: usize) -> Vec<(usize, usize)> {
     let mut runs: Vec<(usize, usize)> = Vec::new();
-    for at in places {
+    for index in indexes {
         match runs.last_mut() {
-            Some((from, length)) if *from + *length == at && at % columns > 0 => *length += 1,
-            _ => runs.push((at, 1)),
+            Some((from, length)) if *from + *length == index && index % columns > 0 => *length += 1,
+            _ => runs.push((index, 1)),
         }
     }
     runs
@@ -248,81 +196,60 @@ fn summary(shards: usize, troubled: &[(usize, Trouble)]) -> String {
     )
 }
 
-fn nodes(facts: &Facts) -> Html {
-    let mut behind: BTreeMap<u64, u64> = BTreeMap::new();
+fn nodes(facts: &Facts) -> Markup {
+    let mut lags: BTreeMap<u64, u64> = BTreeMap::new();
     for (node, lag) in facts.shards.iter().flat_map(|shard| &shard.behind) {
-        *behind.entry(*node).or_default() += lag;
+        *lags.entry(*node).or_default() += lag;
     }
-    let mut html = Html::default();
-    html.markup("<table><thead><tr><th>Name</th><th>State</th><th>Site</th><th class=\"number\">Primaries</th>")
-        .markup("<th class=\"number\">Secondaries</th><th class=\"number\">Joining</th><th class=\"number\">Orphans</th>")
-        .markup("<th class=\"number\">Records behind</th><th class=\"wide\">Address</th></tr></thead><tbody>");
-    let there = facts.nodes.iter().filter(|node| node.state != "removed");
-    for node in there {
-        let lag = facts
-            .behind_known
-            .then(|| behind.get(&node.node).copied().unwrap_or(0));
-        html.add(&node_row(node, lag));
+    html! {
+        table {
+            thead { tr {
+                th { "Name" } th { "State" } th { "Site" }
+                @for name in ["Primaries", "Secondaries", "Joining", "Orphans", "Records behind"] { th.number { (name) } }
+                th.wide { "Address" }
+            } }
+            tbody {
+                @for node in facts.nodes.iter().filter(|node| node.state != "removed") {
+                    (node_row(node, facts.behind_known.then(|| lags.get(&node.node).copied().unwrap_or(0))))
+                }
+            }
+        }
     }
-    html.markup("</tbody></table>");
-    html
 }
 
-fn node_row(node: &NodeInfo, behind: Option<u64>) -> Html {
-    let mut html = Html::default();
-    html.markup("<tr><td><a href=\"shards?q=")
-        .text(super::html::Query(&node.name))
-        .markup("\"><bdi>");
-    html.text(&node.name)
-        .markup("</bdi></a> <span class=\"soft\">")
-        .text(node.node)
-        .markup("</span></td><td class=\"");
-    html.markup(match node.state.as_str() {
+fn node_row(node: &NodeInfo, lag: Option<u64>) -> Markup {
+    let class = match node.state.as_str() {
         "up" => "good",
         "down" => "bad",
         _ => "warn",
-    });
-    html.markup("\">")
-        .text(&node.state)
-        .markup("</td><td><bdi>")
-        .text(&node.site)
-        .markup("</bdi></td>");
-    let counts = [node.primaries, node.secondaries, node.joining];
-    let counts = counts.map(|number| Some(u64::from(number)));
-    for number in counts.into_iter().chain([node.orphans, behind]) {
-        html.markup("<td class=\"number\">")
-            .text(number.map_or("–".to_string(), count))
-            .markup("</td>");
+    };
+    html! {
+        tr {
+            td { a href={ "shards?q=" (UrlEncoded(&node.name)) } { bdi { (node.name) } } " " span.soft { (node.node) } }
+            td class=(class) { (node.state) }
+            td { bdi { (node.site) } }
+            @for number in [node.primaries, node.secondaries, node.joining] { td.number { (count(number.into())) } }
+            @for number in [node.orphans, lag] { td.number { (number.map_or("–".to_string(), count)) } }
+            td.wide { (node.inside_address) }
+        }
     }
-    html.markup("<td class=\"wide\">")
-        .text(&node.inside_address)
-        .markup("</td></tr>");
-    html
 }
 
-fn managers(facts: &Facts) -> Html {
-    let mut html = Html::default();
-    html.markup("<table><thead><tr><th>Id</th><th>Role</th><th class=\"number\">Round trip</th><th class=\"wide\">Address</th></tr></thead><tbody>");
-    for manager in &facts.status.managers {
-        html.markup("<tr><td>")
-            .text(manager.id)
-            .markup("</td><td>")
-            .markup(role(manager));
-        html.markup("</td><td class=\"number\">");
-        if let Some(us) = manager.round_trip_us {
-            html.text(format!("{:.1} ms", us as f64 / 1_000.0));
+fn managers(facts: &Facts) -> Markup {
+    html! {
+        table {
+            thead { tr { th { "Id" } th { "Role" } th.number { "Round trip" } th.wide { "Address" } } }
+            tbody { @for manager in &facts.status.managers { tr {
+                td { (manager.id) }
+                td { (role(manager)) }
+                td.number {
+                    @if let Some(us) = manager.round_trip_us { (format!("{:.1} ms", us as f64 / 1_000.0)) }
+                    @if !manager.round_trip_advice.is_empty() { br; span.warn { (manager.round_trip_advice) } }
+                }
+                td.wide { (manager.public_address) }
+            } } }
         }
-        if !manager.round_trip_advice.is_empty() {
-            html.markup("<br><span class=\"warn\">")
-                .text(&manager.round_trip_advice)
-                .markup("</span>");
-        }
-        html.markup("</td><td class=\"wide\">")
-            .text(&manager.public_address)
-            .markup("</td></tr>");
     }
-    html.markup("</tbody></table>");
-    html
 }
 
 fn role(manager: &ManagerInfo) -> &'static str {
@@ -333,39 +260,26 @@ fn role(manager: &ManagerInfo) -> &'static str {
     }
 }
 
-/// What it says of itself, also when nobody else can be asked.
-fn process(this: &Page) -> Html {
-    let status = this.admin.status();
-    let mut html = Html::default();
+/// Renders this process's own status, which is available even if the cluster is unreachable.
+fn process(page: &Page) -> Markup {
+    let status = page.admin.status();
     let conditions = status.get("conditions").and_then(Value::as_object);
-    for (name, condition) in conditions.into_iter().flatten() {
-        let hinders = condition.get("hinders").and_then(Value::as_bool) == Some(true);
-        html.markup(if hinders {
-            "<div class=\"note bad\"><p>"
-        } else {
-            "<div class=\"note warn\"><p>"
-        });
-        let why = condition.get("why").and_then(Value::as_str);
-        html.text(name)
-            .markup(": ")
-            .prose(why.unwrap_or_default())
-            .markup("</p></div>");
+    let fields = status.as_object().into_iter().flatten();
+    let scalars = fields.filter_map(|(name, value)| match value {
+        Value::Object(_) | Value::Array(_) | Value::Null => None,
+        Value::String(text) => Some((name, text.clone())),
+        other => Some((name, other.to_string())),
+    });
+    html! {
+        @for (name, condition) in conditions.into_iter().flatten() {
+            div class=(if condition["hinders"] == true { "note bad" } else { "note warn" }) {
+                p { (name) ": " (prose(condition["why"].as_str().unwrap_or_default())) }
+            }
+        }
+        table { tbody {
+            @for (name, value) in scalars { tr { th scope="row" { (name.replace('_', " ")) } td { (value) } } }
+        } }
     }
-    html.markup("<table><tbody>");
-    for (name, value) in status.as_object().into_iter().flatten() {
-        let shown = match value {
-            Value::Object(_) | Value::Array(_) | Value::Null => continue,
-            Value::String(text) => text.clone(),
-            other => other.to_string(),
-        };
-        html.markup("<tr><th scope=\"row\">")
-            .text(name.replace('_', " "))
-            .markup("</th><td>")
-            .text(shown)
-            .markup("</td></tr>");
-    }
-    html.markup("</tbody></table>");
-    html
 }
 
 #[cfg(test)]
@@ -373,16 +287,16 @@ mod tests {
     use super::{orphans, runs};
 
     #[test]
-    fn nobody_is_told_that_no_writes_wait_while_a_node_that_may_have_them_is_away() {
+    fn the_orphan_count_mentions_nodes_that_are_down() {
         assert_eq!(orphans(Some(0), false), "no writes wait to come back");
         assert!(orphans(Some(0), true).contains("may wait on nodes that are down"));
         assert!(orphans(Some(1), true).starts_with("1 write waits to come back, and maybe more"));
     }
 
     #[test]
-    fn neighbours_in_a_row_are_one_piece() {
-        let places = [0, 1, 2, 4, 9, 10, 11].into_iter();
-        assert_eq!(runs(places, 10), [(0, 3), (4, 1), (9, 1), (10, 2)]);
+    fn adjacent_squares_in_a_row_are_merged() {
+        let indexes = [0, 1, 2, 4, 9, 10, 11].into_iter();
+        assert_eq!(runs(indexes, 10), [(0, 3), (4, 1), (9, 1), (10, 2)]);
         assert_eq!(runs(0..10_000, 200).len(), 50);
     }
 }

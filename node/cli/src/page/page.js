@@ -1,44 +1,44 @@
 "use strict";
-// Keeps a page that is open up to date, and searches while one types. Without it every page works as it is loaded.
+// Refreshes the elements marked `data-live`, and searches while the user types. Every page also works without this script.
 (() => {
   const PAUSE_MS = 2000;
   const gone = document.getElementById("gone");
 
   const load = async (address) => {
-    const answer = await fetch(address, { cache: "no-store", headers: { Accept: "text/html" } });
-    // The login, the certificate or the right has ended: the page that says so has a form, too.
-    if (answer.status === 401 || answer.status === 403) location.reload();
-    if (!answer.ok) throw new Error(answer.statusText);
-    return new DOMParser().parseFromString(await answer.text(), "text/html");
+    const response = await fetch(address, { cache: "no-store", headers: { Accept: "text/html" } });
+    // The login, certificate or permission has expired. A reload shows the error page with the login form.
+    if (response.status === 401 || response.status === 403) location.reload();
+    if (!response.ok) throw new Error(response.statusText);
+    return new DOMParser().parseFromString(await response.text(), "text/html");
   };
 
-  // What somebody types into or has marked stays as it is.
+  // An element is not replaced while it has the focus in a form control or contains a text selection.
   const inUse = (part) => {
-    const marked = document.getSelection();
-    const marks = marked && !marked.isCollapsed && part.contains(marked.anchorNode);
-    return marks || (part.contains(document.activeElement) && document.activeElement.matches("input, select, button"));
+    const selection = document.getSelection();
+    const selected = selection && !selection.isCollapsed && part.contains(selection.anchorNode);
+    return selected || (part.contains(document.activeElement) && document.activeElement.matches("input, select, button"));
   };
 
   const show = (next) => {
     for (const part of document.querySelectorAll("[data-live]")) {
-      const news = next.querySelector(`[data-live="${part.dataset.live}"]`);
-      if (!news || news.innerHTML === part.innerHTML || inUse(part)) continue;
+      const fresh = next.querySelector(`[data-live="${part.dataset.live}"]`);
+      if (!fresh || fresh.innerHTML === part.innerHTML || inUse(part)) continue;
       const focus = part.contains(document.activeElement) && document.activeElement.getAttribute("href");
-      part.replaceChildren(...news.childNodes);
+      part.replaceChildren(...fresh.childNodes);
       if (focus) [...part.querySelectorAll("a")].find((link) => link.getAttribute("href") === focus)?.focus();
     }
   };
 
-  let asked = 0;
+  let latestRequest = 0;
   const refresh = async () => {
-    const number = ++asked;
+    const number = ++latestRequest;
     try {
       const next = await load(location.href);
-      if (number !== asked) return;
+      if (number !== latestRequest) return;
       show(next);
       gone.hidden = true;
     } catch {
-      if (number === asked) gone.hidden = false;
+      if (number === latestRequest) gone.hidden = false;
     }
   };
 
@@ -52,9 +52,9 @@
     }, 150);
   });
 
-  const again = async () => {
+  const poll = async () => {
     if (!document.hidden) await refresh();
-    setTimeout(again, PAUSE_MS);
+    setTimeout(poll, PAUSE_MS);
   };
-  if (document.querySelector("[data-live]")) setTimeout(again, PAUSE_MS);
+  if (document.querySelector("[data-live]")) setTimeout(poll, PAUSE_MS);
 })();

@@ -1,18 +1,19 @@
-//! All shards: searched, filtered, and a hundred at a time, so that ten thousand are as quick as ten.
+//! The page of shards, with search and filters. It is paginated, so it stays fast with ten thousand shards.
 
 use super::Page;
 use super::facts::{Facts, Trouble};
-use super::frame::{Tab, page, standing};
+use super::frame::{Tab, render, staleness_note};
 use super::guard::Visitor;
-use super::html::{Html, Query, count, counted};
-use axum::extract::{Query as Asked, State};
+use super::html::{UrlEncoded, count, counted, search_input};
+use axum::extract::{Query, State};
 use axum::response::Response;
+use maud::{Markup, html};
 use serde::Deserialize;
 use understudy_client::v1::ShardInfo;
 
-const PAGE: usize = 100;
-/// What can be chosen, and its words.
-const CHOICES: [(&str, &str); 6] = [
+const PAGE_SIZE: usize = 100;
+/// The values of the parameter `show`, with their labels.
+const FILTERS: [(&str, &str); 6] = [
     ("", "all"),
     ("troubled", "that need attention"),
     ("without_primary", "without a primary"),
@@ -23,87 +24,73 @@ const CHOICES: [(&str, &str); 6] = [
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Wanted {
+pub(super) struct Params {
     q: String,
     show: String,
     page: usize,
 }
 
 pub(super) async fn show(
-    State(this): State<Page>,
+    State(page): State<Page>,
     visitor: Visitor,
-    Asked(wanted): Asked<Wanted>,
+    Query(params): Query<Params>,
 ) -> Result<Response, Response> {
-    visitor.enter(&this)?;
-    let latest = this.facts().await;
-    let mut html = Html::default();
-    html.markup("<div data-live=\"standing\" aria-live=\"polite\">")
-        .add(&standing(&latest))
-        .markup("</div>\n");
-    html.add(&form(&wanted))
-        .markup("<div data-live=\"shards\">");
-    if let Some(facts) = &latest.known {
-        html.add(&list(facts, &wanted));
-    }
-    html.markup("</div>");
-    Ok(page(&this.process, Tab::Shards, "Shards", &html))
-}
-
-fn form(wanted: &Wanted) -> Html {
-    let mut html = Html::default();
-    html.markup("<form class=\"search\" action=\"shards\" role=\"search\"><label>Namespace, namespace/shard or node")
-        .markup("<input type=\"search\" name=\"q\" maxlength=\"300\" value=\"")
-        .text(&wanted.q)
-        .markup("\"></label><label>Shards<select name=\"show\">");
-    for (value, words) in CHOICES {
-        html.markup("<option value=\"").markup(value).markup("\"");
-        if value == wanted.show {
-            html.markup(" selected");
+    visitor.authorize(&page)?;
+    let latest = page.facts().await;
+    let body = html! {
+        div data-live="standing" aria-live="polite" { (staleness_note(&latest)) }
+        form.search action="shards" role="search" {
+            (search_input(&params.q))
+            label { "Shards" select name="show" {
+                @for (value, label) in FILTERS { option value=(value) selected[value == params.show] { (label) } }
+            } }
+            button { "Search" }
         }
-        html.markup(">").markup(words).markup("</option>");
-    }
-    html.markup("</select></label><button>Search</button></form>\n");
-    html
+        div data-live="shards" { @if let Some(facts) = &latest.value { (list(facts, &params)) } }
+    };
+    Ok(render(&page.process, Tab::Shards, "Shards", &body))
 }
 
-fn list(facts: &Facts, wanted: &Wanted) -> Html {
-    let found = find(facts, wanted);
-    let last = found.len().saturating_sub(1) / PAGE;
-    let at = wanted.page.min(last);
-    let shown = found.iter().skip(at * PAGE).take(PAGE);
-    let mut html = Html::default();
-    html.markup("<div class=\"scroll\"><table><caption role=\"status\">")
-        .text(counted(found.len() as u64, "shard", "shards"));
-    if last > 0 {
-        html.text(format!(", page {} of {}", at + 1, last + 1));
+fn list(facts: &Facts, params: &Params) -> Markup {
+    let found = find(facts, params);
+    let last = found.len().saturating_sub(1) / PAGE_SIZE;
+    let current = params.page.min(last);
+    let (query, show) = (UrlEncoded(&params.q), UrlEncoded(&params.show));
+    let href = |page: usize| format!("shards?q={query}&show={show}&page={page}");
+    html! {
+        div.scroll { table {
+            caption role="status" {
+                (counted(found.len() as u64, "shard", "shards"))
+                @if last > 0 { ", page " (current + 1) " of " (last + 1) }
+            }
+            thead { tr {
+                th { "Shard" } th { "State" } th { "Primary" } th { "Secondaries" } th { "Joining" }
+                th.number { "Epoch" } th { "Records behind" }
+            } }
+            tbody { @for shard in found.iter().skip(current * PAGE_SIZE).take(PAGE_SIZE) { (row(facts, shard)) } }
+        } }
+        @if last > 0 {
+            nav.pages aria-label="Pages of shards" {
+                @if current > 0 { a href=(href(current - 1)) { "Back" } }
+                @if current < last { a href=(href(current + 1)) { "Further" } }
+            }
+        }
     }
-    html.markup(
-        "</caption><thead><tr><th>Shard</th><th>State</th><th>Primary</th><th>Secondaries</th><th>Joining</th>",
-    )
-    .markup(
-        "<th class=\"number\">Epoch</th><th>Records behind</th></tr></thead><tbody>",
-    );
-    for shard in shown {
-        html.add(&row(facts, shard));
-    }
-    html.markup("</tbody></table></div>")
-        .add(&pages(wanted, at, last));
-    html
 }
 
-/// Those that are wanted, in their order.
-fn find<'a>(facts: &'a Facts, wanted: &Wanted) -> Vec<&'a ShardInfo> {
-    let text = wanted.q.trim().to_lowercase();
-    // Which nodes are meant is found once, not for each shard.
+/// Returns the shards that match the search and the filter, in their original order.
+fn find<'a>(facts: &'a Facts, params: &Params) -> Vec<&'a ShardInfo> {
+    let text = params.q.trim().to_lowercase();
+    // The node names are resolved once, not for each shard.
     let nodes: Vec<u64> = facts
         .nodes
         .iter()
         .filter(|node| node.name.to_lowercase() == text)
         .map(|node| node.node)
         .collect();
-    let fits = |shard: &&ShardInfo| {
+    let matches_text = |shard: &&ShardInfo| {
         text.is_empty()
-            || names(shard).any(|node| nodes.contains(&node))
+            || replica_nodes(shard).any(|node| nodes.contains(&node))
             || match text.rsplit_once('/') {
                 Some((namespace, index)) if index.parse() == Ok(shard.index) => {
                     shard.namespace.to_lowercase() == namespace
@@ -111,7 +98,7 @@ fn find<'a>(facts: &'a Facts, wanted: &Wanted) -> Vec<&'a ShardInfo> {
                 _ => shard.namespace.to_lowercase().contains(&text),
             }
     };
-    let is_wanted = |shard: &&ShardInfo| match wanted.show.as_str() {
+    let matches_filter = |shard: &&ShardInfo| match params.show.as_str() {
         "troubled" => Trouble::of(shard).is_some(),
         "without_primary" => shard.without_primary,
         "short" => shard.short_of_copies,
@@ -119,71 +106,37 @@ fn find<'a>(facts: &'a Facts, wanted: &Wanted) -> Vec<&'a ShardInfo> {
         "behind" => !shard.behind.is_empty(),
         _ => true,
     };
-    facts.shards.iter().filter(is_wanted).filter(fits).collect()
+    facts
+        .shards
+        .iter()
+        .filter(matches_filter)
+        .filter(matches_text)
+        .collect()
 }
 
-fn names(shard: &ShardInfo) -> impl Iterator<Item = u64> + '_ {
+fn replica_nodes(shard: &ShardInfo) -> impl Iterator<Item = u64> + '_ {
     let others = shard.secondaries.iter().chain(&shard.joining).copied();
     std::iter::once(shard.primary).chain(others)
 }
 
-fn row(facts: &Facts, shard: &ShardInfo) -> Html {
-    let mut html = Html::default();
-    html.markup("<tr><td class=\"data\"><bdi>")
-        .text(&shard.namespace)
-        .markup("</bdi>/")
-        .text(shard.index);
-    html.markup(match Trouble::of(shard) {
-        Some(Trouble::WithoutPrimary) => "</td><td class=\"bad\">",
-        Some(_) => "</td><td class=\"warn\">",
-        None => "</td><td>",
-    });
-    html.markup(Trouble::of(shard).map_or("well", Trouble::text));
-    html.markup("</td><td>").text(match shard.primary {
-        0 => "–".to_string(),
-        primary => facts.name(primary),
-    });
-    for others in [&shard.secondaries, &shard.joining] {
-        html.markup("</td><td>").text(facts.names(others));
-    }
-    html.markup("</td><td class=\"number\">")
-        .text(shard.epoch)
-        .markup("</td><td>");
-    let mut behind: Vec<(&u64, &u64)> = shard.behind.iter().collect();
-    behind.sort_unstable();
-    let behind = behind
+fn row(facts: &Facts, shard: &ShardInfo) -> Markup {
+    let trouble = Trouble::of(shard);
+    let mut lags: Vec<(&u64, &u64)> = shard.behind.iter().collect();
+    lags.sort_unstable();
+    let lags = lags
         .iter()
         .map(|(node, lag)| format!("{}: {}", facts.name(**node), count(**lag)));
-    html.text(match facts.behind_known {
-        true => behind.collect::<Vec<_>>().join(", "),
-        false => "–".to_string(),
-    });
-    html.markup("</td></tr>");
-    html
-}
-
-fn pages(wanted: &Wanted, at: usize, last: usize) -> Html {
-    let mut html = Html::default();
-    if last == 0 {
-        return html;
+    html! {
+        tr {
+            td.data { bdi { (shard.namespace) } "/" (shard.index) }
+            td class=[trouble.map(Trouble::class)] { (trouble.map_or("well", Trouble::text)) }
+            td { @if shard.primary == 0 { "–" } @else { (facts.name(shard.primary)) } }
+            td { (facts.names(&shard.secondaries)) }
+            td { (facts.names(&shard.joining)) }
+            td.number { (shard.epoch) }
+            td { @if facts.behind_known { (lags.collect::<Vec<_>>().join(", ")) } @else { "–" } }
+        }
     }
-    html.markup("<nav class=\"pages\" aria-label=\"Pages of shards\">");
-    let near = [
-        (at > 0, at.wrapping_sub(1), "Back"),
-        (at < last, at + 1, "Further"),
-    ];
-    for (_, number, words) in near.into_iter().filter(|(there, ..)| *there) {
-        html.markup("<a href=\"shards?q=")
-            .text(Query(&wanted.q))
-            .markup("&amp;show=");
-        html.text(Query(&wanted.show))
-            .markup("&amp;page=")
-            .text(number)
-            .markup("\">");
-        html.markup(words).markup("</a>");
-    }
-    html.markup("</nav>");
-    html
 }
 
 #[cfg(test)]
@@ -193,12 +146,12 @@ mod tests {
     use std::time::Instant;
 
     fn found(facts: &Facts, q: &str, show: &str) -> Vec<String> {
-        let wanted = Wanted {
+        let params = Params {
             q: q.to_string(),
             show: show.to_string(),
             page: 0,
         };
-        let found = find(facts, &wanted).into_iter();
+        let found = find(facts, &params).into_iter();
         found
             .map(|shard| format!("{}/{}", shard.namespace, shard.index))
             .collect()
@@ -217,18 +170,18 @@ mod tests {
     }
 
     #[test]
-    fn ten_thousand_shards_are_quick_and_a_page_of_them_small() {
+    fn a_page_of_ten_thousand_shards_is_fast_and_small() {
         let facts = facts(10_000);
         let began = Instant::now();
-        let wanted = Wanted {
+        let params = Params {
             q: "op".to_string(),
             page: 99,
-            ..Wanted::default()
+            ..Params::default()
         };
-        let text = list(&facts, &wanted).into_string();
+        let text = list(&facts, &params).into_string();
         assert!(text.contains("10,000 shards, page 100 of 100"), "{text}");
         assert!(text.contains("shop</bdi>/9999") && text.len() < 50_000);
-        // Also where nothing is optimized, and much else runs.
+        // The limit allows for an unoptimized build on a busy machine.
         assert!(began.elapsed().as_millis() < 1_000);
     }
 }

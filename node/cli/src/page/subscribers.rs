@@ -1,18 +1,20 @@
-//! Who is subscribed to each distribution: those that are not in step come first, with the reason.
+//! The page of subscribers of each *distribution*, an `in_sync` namespace with one shard. Subscribers that are not up to date come first,
+//! with the reason.
 //!
-//! A gathering keeps no more of thousands of subscribers than a page shows, and counts the others. What waits for their consent is in
-//! [`updates`](super::updates).
+//! A refresh keeps only as many subscribers as the page shows, and counts the others. [`updates`](super::updates) renders the updates
+//! that wait for their consent.
 
 use super::Page;
-use super::frame::{Tab, page};
+use super::frame::{Tab, gathered, render};
 use super::gatherer::Gatherer;
 use super::guard::Visitor;
-use super::html::{Html, count, counted};
-use super::updates::{May, waiting};
-use axum::extract::{Query as Asked, State};
+use super::html::{count, counted, data};
+use super::updates::{Permission, open_update};
+use axum::extract::{Query, State};
 use axum::response::Response;
 use bytes::Bytes;
 use futures::StreamExt;
+use maud::{Markup, html};
 use serde::Deserialize;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -27,55 +29,54 @@ use understudy_client::{Client, Error, LogPosition, RequestId, SubscriberId};
 use understudy_ports::access::{Asks, Who};
 use understudy_proto::limits::SUBSCRIBERS_MAX;
 
-/// Every node with a copy is asked for each distribution.
-const EVERY: Duration = Duration::from_secs(3);
-const DISTRIBUTIONS_ASKED: usize = 100;
-const ASKED_AT_A_TIME: usize = 4;
-/// Of one distribution.
-const SUBSCRIBERS_SHOWN: usize = 300;
-/// Distributions without subscribers that are named.
-const UNUSED_NAMED: usize = 20;
+/// The interval is long because a refresh queries every replica of each distribution.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
+const DISTRIBUTIONS_MAX: usize = 100;
+const CONCURRENT_REQUESTS: usize = 4;
+/// The limit per distribution.
+const ROWS_MAX: usize = 300;
+/// The maximum number of distributions without subscribers that are listed by name.
+const UNUSED_NAMED_MAX: usize = 20;
 
 pub(super) struct Distributions {
     all: Vec<Distribution>,
-    /// Distributions that were not asked for.
-    left_out: usize,
-    /// When the answers came.
-    at: Instant,
+    /// The number of distributions beyond [`DISTRIBUTIONS_MAX`], which were not queried.
+    skipped: usize,
+    fetched: Instant,
 }
 
 struct Distribution {
     name: String,
-    listed: Result<Listed, Error>,
+    listing: Result<Listing, Error>,
 }
 
-/// What nodes said, without those that no page shows.
-struct Listed {
+/// The subscribers of one distribution, reduced to the data that the page shows.
+struct Listing {
     newest: LogPosition,
     total: u64,
     counts: BTreeMap<SubscriberStatus, u64>,
-    /// The worst ones first.
-    shown: Vec<Row>,
+    /// The subscribers to display, the worst status first.
+    rows: Vec<Row>,
     open: Vec<OpenUpdate>,
-    /// Names of nodes.
+    /// The names of the nodes that did not respond.
     unreachable: Vec<String>,
     primary_answered: bool,
 }
 
 struct Row {
-    standing: SubscriberStatus,
+    status: SubscriberStatus,
     subscriber: Subscriber,
     node: String,
-    /// The name of the relay that it is behind.
+    /// The name of the relay through which the subscriber is connected.
     relay: Option<String>,
 }
 
-/// How a subscriber stands to the newest version, the worst first.
+/// The state of a subscriber relative to the newest version, the worst first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum SubscriberStatus {
     Refuses,
     Behind,
-    /// Connected nowhere, and still asked for consent.
+    /// The subscriber is disconnected, but updates still need its consent.
     Away,
     InStep,
 }
@@ -101,7 +102,7 @@ impl SubscriberStatus {
 }
 
 pub(super) fn gatherer(client: Client) -> Arc<Gatherer<Distributions>> {
-    Gatherer::new(EVERY, move || {
+    Gatherer::new(REFRESH_INTERVAL, move || {
         let client = client.clone();
         Box::pin(async move { gather(&client).await.map_err(|error| error.to_string()) })
     })
@@ -110,27 +111,27 @@ pub(super) fn gatherer(client: Client) -> Arc<Gatherer<Distributions>> {
 async fn gather(client: &Client) -> Result<Distributions, Error> {
     let cluster = client.cluster();
     let (namespaces, nodes) = tokio::join!(cluster.namespaces(), cluster.nodes());
-    // Without their names they are shown by their ids.
-    let nodes = nodes.map(|listed| listed.nodes).unwrap_or_default();
+    // If the node list is unavailable, nodes are shown by id.
+    let nodes = nodes.map(|listing| listing.nodes).unwrap_or_default();
     let nodes = nodes.into_iter().map(|node| (node.node, node.name));
     let nodes: Arc<BTreeMap<u64, String>> = Arc::new(nodes.collect());
     let all = namespaces?.namespaces.into_iter().filter(is_distribution);
     let all: Vec<String> = all.map(|namespace| namespace.name).collect();
-    let left_out = all.len().saturating_sub(DISTRIBUTIONS_ASKED);
-    let asking = all.into_iter().take(DISTRIBUTIONS_ASKED).map(|name| {
-        let asked = client.namespace(&name).subscribers();
+    let skipped = all.len().saturating_sub(DISTRIBUTIONS_MAX);
+    let requests = all.into_iter().take(DISTRIBUTIONS_MAX).map(|name| {
+        let request = client.namespace(&name).subscribers();
         let nodes = nodes.clone();
         async move {
-            let answer = asked.limit(SUBSCRIBERS_MAX as u32).await;
-            let listed = answer.map(|answer| Listed::new(answer, &nodes));
-            Distribution { name, listed }
+            let response = request.limit(SUBSCRIBERS_MAX as u32).await;
+            let listing = response.map(|response| Listing::new(response, &nodes));
+            Distribution { name, listing }
         }
     });
-    let asking = futures::stream::iter(asking).buffered(ASKED_AT_A_TIME);
+    let requests = futures::stream::iter(requests).buffered(CONCURRENT_REQUESTS);
     Ok(Distributions {
-        all: asking.collect().await,
-        left_out,
-        at: Instant::now(),
+        all: requests.collect().await,
+        skipped,
+        fetched: Instant::now(),
     })
 }
 
@@ -139,10 +140,10 @@ fn is_distribution(namespace: &NamespaceInfo) -> bool {
     policy.is_some_and(|policy| policy.mode() == Mode::InSync && policy.shards == 1)
 }
 
-impl Listed {
-    fn new(answer: ListSubscribersResponse, nodes: &BTreeMap<u64, String>) -> Listed {
-        let newest = pair(answer.newest);
-        let relays = answer.subscribers.iter().filter(|each| each.relay);
+impl Listing {
+    fn new(response: ListSubscribersResponse, nodes: &BTreeMap<u64, String>) -> Listing {
+        let newest = pair(response.newest);
+        let relays = response.subscribers.iter().filter(|each| each.relay);
         let relays: HashMap<Bytes, String> = relays
             .map(|relay| (relay.subscriber_id.clone(), relay.name.clone()))
             .collect();
@@ -150,19 +151,19 @@ impl Listed {
             let name = nodes.get(id).cloned();
             name.unwrap_or_else(|| format!("node {id}"))
         };
-        let all = answer.subscribers.into_iter();
+        let all = response.subscribers.into_iter();
         let mut all: Vec<(SubscriberStatus, Subscriber)> = all
             .map(|subscriber| (SubscriberStatus::of(&subscriber, newest), subscriber))
             .collect();
         let mut counts = BTreeMap::new();
-        for (standing, _) in &all {
-            *counts.entry(*standing).or_default() += 1;
+        for (status, _) in &all {
+            *counts.entry(*status).or_default() += 1;
         }
-        // Those that stand alike stay in the order of their names.
-        all.sort_by_key(|(standing, _)| *standing);
-        all.truncate(SUBSCRIBERS_SHOWN);
-        let row = |(standing, subscriber): (SubscriberStatus, Subscriber)| Row {
-            standing,
+        // The sort is stable, so subscribers with the same status stay ordered by name.
+        all.sort_by_key(|(status, _)| *status);
+        all.truncate(ROWS_MAX);
+        let row = |(status, subscriber): (SubscriberStatus, Subscriber)| Row {
+            status,
             node: node(&subscriber.node),
             relay: (!subscriber.relay_id.is_empty()).then(|| {
                 let name = relays.get(&subscriber.relay_id).cloned();
@@ -170,219 +171,180 @@ impl Listed {
             }),
             subscriber,
         };
-        Listed {
+        Listing {
             newest,
-            total: answer.total.into(),
+            total: response.total.into(),
             counts,
-            shown: all.into_iter().map(row).collect(),
-            open: answer.open,
-            unreachable: answer.unreachable_nodes.iter().map(node).collect(),
-            primary_answered: answer.primary_answered,
+            rows: all.into_iter().map(row).collect(),
+            open: response.open,
+            unreachable: response.unreachable_nodes.iter().map(node).collect(),
+            primary_answered: response.primary_answered,
         }
     }
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Wanted {
-    /// An update that was cancelled just now.
+pub(super) struct Params {
+    /// The id of an update that was just cancelled. The cached list may still contain it.
     cancelled: String,
 }
 
 pub(super) async fn show(
-    State(this): State<Page>,
+    State(page): State<Page>,
     visitor: Visitor,
-    Asked(wanted): Asked<Wanted>,
+    Query(params): Query<Params>,
 ) -> Result<Response, Response> {
-    let who = visitor.enter(&this)?;
-    let mut html = Html::default();
-    let cancelled = wanted.cancelled.parse::<RequestId>().ok();
-    if let Some(id) = cancelled {
-        html.markup(
-            "<div class=\"note\" role=\"status\"><p>Cancelled, and nothing was changed: <bdi>",
-        )
-        .text(id)
-        .markup("</bdi></p></div>");
-    }
-    html.markup("<div data-live=\"subscribers\">");
-    let Some(asked) = &this.cluster else {
-        html.markup("<p>This process knows no public port of the cluster; open the page of a manager or a node.</p></div>");
-        return Ok(page(&this.process, Tab::Subscribers, "Subscribers", &html));
+    let who = visitor.authorize(&page)?;
+    let cancelled = params.cancelled.parse::<RequestId>().ok();
+    let latest = match &page.cluster {
+        Some(cluster) => Some(cluster.subscribers.latest().await),
+        None => None,
     };
-    let latest = asked.subscribers.latest().await;
-    if let Some(why) = &latest.failure {
-        html.markup("<div class=\"note bad\"><p>No server has answered lately: ")
-            .text(why)
-            .markup("</p></div>");
-    }
-    if let Some(known) = &latest.known {
-        html.add(&list(known, who, &visitor, cancelled));
-    }
-    html.markup("</div>");
-    Ok(page(&this.process, Tab::Subscribers, "Subscribers", &html))
+    let body = html! {
+        @if let Some(id) = cancelled {
+            div.note role="status" { p { "Cancelled, and nothing was changed: " bdi { (id) } } }
+        }
+        div data-live="subscribers" { (gathered(latest, |found| list(found, who, &visitor, cancelled))) }
+    };
+    Ok(render(
+        &page.process,
+        Tab::Subscribers,
+        "Subscribers",
+        &body,
+    ))
 }
 
-/// `cancelled`: the latest answers may be older than that.
-fn list(known: &Distributions, who: &Who, visitor: &Visitor, cancelled: Option<RequestId>) -> Html {
-    let mut html = Html::default();
-    if known.all.is_empty() {
-        html.markup("<p>This cluster has no distribution.</p>");
-        return html;
+fn list(
+    found: &Distributions,
+    who: &Who,
+    visitor: &Visitor,
+    cancelled: Option<RequestId>,
+) -> Markup {
+    if found.all.is_empty() {
+        return html! { p { "This cluster has no distribution." } };
     }
     let rights = who.rights();
     let may_read = |one: &&Distribution| {
-        let asked = ListSubscribersRequest {
+        let probe = ListSubscribersRequest {
             namespace: one.name.clone(),
             ..ListSubscribersRequest::default()
         };
         rights
             .as_ref()
-            .is_ok_and(|rights| asked.check(rights).is_ok())
+            .is_ok_and(|rights| probe.check(rights).is_ok())
     };
-    let (shown, hidden): (Vec<_>, Vec<_>) = known.all.iter().partition(may_read);
-    let (unused, used): (Vec<_>, Vec<_>) = shown.into_iter().partition(|one| one.is_unused());
-    for one in used {
-        html.markup("<h2>Distribution <bdi>")
-            .text(&one.name)
-            .markup("</bdi></h2>");
-        match &one.listed {
-            Ok(listed) => {
-                let may = May::of(visitor, &rights, &one.name);
-                let open = listed.open.iter();
-                let open = open.filter(|open| {
-                    cancelled.is_none()
-                        || open.request_id.as_ref().and_then(request_id) != cancelled
-                });
-                for open in open {
-                    html.add(&waiting(&one.name, open, known.at.elapsed(), &may));
+    let is_pending = |open: &&OpenUpdate| {
+        cancelled.is_none() || open.request_id.as_ref().and_then(request_id) != cancelled
+    };
+    let (visible, hidden): (Vec<_>, Vec<_>) = found.all.iter().partition(may_read);
+    let (unused, used): (Vec<_>, Vec<_>) = visible.into_iter().partition(|one| one.is_unused());
+    html! {
+        @for one in used {
+            h2 { "Distribution " bdi { (one.name) } }
+            @match &one.listing {
+                Ok(listing) => {
+                    @let permission = Permission::of(visitor, &rights, &one.name);
+                    @for open in listing.open.iter().filter(is_pending) {
+                        (open_update(&one.name, open, found.fetched.elapsed(), &permission))
+                    }
+                    (subscribers(listing))
                 }
-                html.add(&subscribers(listed));
-            }
-            Err(error) => {
-                html.markup("<p class=\"warn\">Not known: ")
-                    .text(error)
-                    .markup("</p>");
+                Err(error) => { p.warn { "Not known: " (error) } }
             }
         }
-    }
-    if !unused.is_empty() {
-        html.markup("<p class=\"soft\">Nobody is subscribed to ");
-        for (at, one) in unused.iter().take(UNUSED_NAMED).enumerate() {
-            html.markup(if at > 0 { ", <bdi>" } else { "<bdi>" })
-                .text(&one.name)
-                .markup("</bdi>");
+        @if !unused.is_empty() {
+            p.soft {
+                "Nobody is subscribed to "
+                @for (index, one) in unused.iter().take(UNUSED_NAMED_MAX).enumerate() {
+                    @if index > 0 { ", " }
+                    bdi { (one.name) }
+                }
+                @if unused.len() > UNUSED_NAMED_MAX { ", and " (unused.len() - UNUSED_NAMED_MAX) " more" }
+                "."
+            }
         }
-        let more = unused.len().saturating_sub(UNUSED_NAMED);
-        if more > 0 {
-            html.markup(", and ").text(more).markup(" more");
+        @if !hidden.is_empty() {
+            p.soft {
+                (counted(hidden.len() as u64, "distribution is", "distributions are"))
+                " not shown: you have no grant to read all of it."
+            }
         }
-        html.markup(".</p>");
+        @if found.skipped > 0 {
+            p.warn {
+                (counted(found.skipped as u64, "further one was", "further ones were"))
+                " not asked for: " code { "understudy subscribers list -n NAME" }
+            }
+        }
     }
-    if !hidden.is_empty() {
-        let hidden = hidden.len() as u64;
-        html.markup("<p class=\"soft\">")
-            .text(counted(hidden, "distribution is", "distributions are"))
-            .markup(" not shown: you have no grant to read all of it.</p>");
-    }
-    if known.left_out > 0 {
-        let left_out = known.left_out as u64;
-        html.markup("<p class=\"warn\">")
-            .text(counted(left_out, "further one was", "further ones were"))
-            .markup(" not asked for: <code>understudy subscribers list -n NAME</code></p>");
-    }
-    html
 }
 
 impl Distribution {
-    /// Many in_sync namespaces with one shard are there for something else.
+    /// Returns whether the namespace certainly has no subscribers. Many `in_sync` namespaces with one shard serve another purpose.
     fn is_unused(&self) -> bool {
-        let listed = self.listed.as_ref();
-        listed.is_ok_and(|listed| {
-            let all_known = listed.primary_answered && listed.unreachable.is_empty();
-            all_known && listed.total == 0 && listed.open.is_empty()
+        let listing = self.listing.as_ref();
+        listing.is_ok_and(|listing| {
+            let all_known = listing.primary_answered && listing.unreachable.is_empty();
+            all_known && listing.total == 0 && listing.open.is_empty()
         })
     }
 }
 
-fn subscribers(listed: &Listed) -> Html {
-    let mut html = Html::default();
-    html.markup("<p role=\"status\">")
-        .text(counted(listed.total, "subscriber", "subscribers"));
-    for (at, (standing, number)) in listed.counts.iter().enumerate() {
-        html.markup(if at > 0 { ", " } else { ": " })
-            .text(count(*number))
-            .markup(" ")
-            .markup(standing.text());
+fn subscribers(listing: &Listing) -> Markup {
+    let more = listing.total.saturating_sub(listing.rows.len() as u64);
+    html! {
+        p role="status" {
+            (counted(listing.total, "subscriber", "subscribers"))
+            @for (index, (status, number)) in listing.counts.iter().enumerate() {
+                (if index > 0 { ", " } else { ": " }) (count(*number)) " " (status.text())
+            }
+            ". The newest version is " (listing.newest) "."
+        }
+        @for node in &listing.unreachable {
+            p.warn { bdi { (node) } " could not be asked; who is subscribed there is not known." }
+        }
+        @if !listing.primary_answered { p.warn { "The primary did not answer; what waits for consent is not known." } }
+        @if !listing.rows.is_empty() {
+            div.scroll { table {
+                thead { tr { th { "Subscriber" } th { "State" } th { "Why" } th { "Uses" } th { "Connected to" } } }
+                tbody { @for one in &listing.rows { (row(one)) } }
+            } }
+            @if more > 0 { p { (count(more)) " more are not shown: " code { "understudy subscribers list" } } }
+        }
     }
-    html.markup(". The newest version is ")
-        .text(listed.newest)
-        .markup(".</p>");
-    for node in &listed.unreachable {
-        html.markup("<p class=\"warn\"><bdi>")
-            .text(node)
-            .markup("</bdi> could not be asked; who is subscribed there is not known.</p>");
-    }
-    if !listed.primary_answered {
-        html.markup("<p class=\"warn\">The primary did not answer; what waits for consent is not known.</p>");
-    }
-    if listed.shown.is_empty() {
-        return html;
-    }
-    html.markup("<div class=\"scroll\"><table><thead><tr><th>Subscriber</th><th>State</th><th>Why</th><th>Uses</th><th>Connected to</th></tr></thead><tbody>");
-    for one in &listed.shown {
-        html.add(&row(one));
-    }
-    html.markup("</tbody></table></div>");
-    let more = listed.total.saturating_sub(listed.shown.len() as u64);
-    if more > 0 {
-        html.markup("<p>")
-            .text(count(more))
-            .markup(" more are not shown: <code>understudy subscribers list</code></p>");
-    }
-    html
 }
 
-fn row(row: &Row) -> Html {
-    let (mut html, subscriber) = (Html::default(), &row.subscriber);
-    html.markup("<tr><td class=\"data\">")
-        .data(subscriber.name.as_bytes());
-    if subscriber.relay {
-        html.markup(" <span class=\"soft\">a relay</span>");
-    }
-    html.markup(match row.standing {
-        SubscriberStatus::Refuses => "</td><td class=\"bad\">",
-        SubscriberStatus::Behind | SubscriberStatus::Away => "</td><td class=\"warn\">",
-        SubscriberStatus::InStep => "</td><td class=\"good\">",
-    });
-    html.markup(row.standing.text())
-        .markup("</td><td class=\"data\">");
-    match row.standing {
-        SubscriberStatus::Refuses => drop(html.data(subscriber.rejected.as_bytes())),
+fn row(row: &Row) -> Markup {
+    let subscriber = &row.subscriber;
+    let (class, reason) = match row.status {
+        SubscriberStatus::Refuses => ("bad", data(subscriber.rejected.as_bytes())),
         SubscriberStatus::Behind => {
             let (has, sent) = (pair(subscriber.has), pair(subscriber.sent));
-            html.text(format!("was sent {sent}, and has {has}"));
+            ("warn", html! { "was sent " (sent) ", and has " (has) })
         }
         SubscriberStatus::Away => {
             let id = SubscriberId::from_slice(&subscriber.subscriber_id);
-            html.markup("updates still wait for its consent. If it is gone for good: <code>understudy subscribers remove ")
-                .text(id.map_or(String::new(), |id| id.to_string()))
-                .markup("</code>");
+            let advice = html! {
+                "updates still wait for its consent. If it is gone for good: "
+                code { "understudy subscribers remove " (id.map_or(String::new(), |id| id.to_string())) }
+            };
+            ("warn", advice)
         }
-        SubscriberStatus::InStep => {}
+        SubscriberStatus::InStep => ("good", Markup::default()),
+    };
+    let in_use = pair(subscriber.shows);
+    html! {
+        tr {
+            td.data { (data(subscriber.name.as_bytes())) @if subscriber.relay { " " span.soft { "a relay" } } }
+            td class=(class) { (row.status.text()) }
+            td.data { (reason) }
+            td { @if in_use == LogPosition::ZERO { "–" } @else { (in_use) } }
+            td {
+                @if row.status != SubscriberStatus::Away { bdi { (row.node) } }
+                @if let Some(relay) = &row.relay { ", behind relay " (data(relay.as_bytes())) }
+            }
+        }
     }
-    html.markup("</td><td>").text(match pair(subscriber.shows) {
-        LogPosition::ZERO => "–".to_string(),
-        shows => shows.to_string(),
-    });
-    html.markup("</td><td>");
-    if row.standing != SubscriberStatus::Away {
-        html.markup("<bdi>").text(&row.node).markup("</bdi>");
-    }
-    if let Some(relay) = &row.relay {
-        html.markup(", behind relay ").data(relay.as_bytes());
-    }
-    html.markup("</td></tr>");
-    html
 }
 
 #[cfg(test)]
@@ -394,7 +356,7 @@ mod tests {
         Some(Pair { epoch: 1, version })
     }
 
-    /// In step with version 9.
+    /// Returns a subscriber that is up to date at version 9.
     fn subscriber(number: u32) -> Subscriber {
         Subscriber {
             subscriber_id: u128::from(number).to_be_bytes().to_vec().into(),
@@ -407,29 +369,29 @@ mod tests {
         }
     }
 
-    fn listed(subscribers: Vec<Subscriber>) -> Listed {
-        let answer = ListSubscribersResponse {
+    fn listing(subscribers: Vec<Subscriber>) -> Listing {
+        let response = ListSubscribersResponse {
             total: subscribers.len() as u32,
             subscribers,
             newest: at(9),
             primary_answered: true,
             ..ListSubscribersResponse::default()
         };
-        Listed::new(answer, &[(2, "n2".to_string())].into())
+        Listing::new(response, &[(2, "n2".to_string())].into())
     }
 
     #[test]
-    fn of_twenty_thousand_those_that_are_not_in_step_come_first() {
+    fn lagging_subscribers_come_first_among_twenty_thousand() {
         let mut all: Vec<Subscriber> = (0..20_000).map(subscriber).collect();
         all[19_999].rejected = "no such port".to_string();
         all[15_000].sent = at(8);
         all[10_000].node = 0;
         let began = Instant::now();
-        let listed = listed(all);
-        let text = subscribers(&listed).into_string();
-        // Also where nothing is optimized, and much else runs.
+        let listing = listing(all);
+        let text = subscribers(&listing).into_string();
+        // The limit allows for an unoptimized build on a busy machine.
         assert!(began.elapsed() < Duration::from_secs(2));
-        let first = listed.shown.iter().take(4);
+        let first = listing.rows.iter().take(4);
         let first: Vec<&str> = first.map(|row| row.subscriber.name.as_str()).collect();
         assert_eq!(first, ["web-19999", "web-15000", "web-10000", "web-00000"]);
         for part in [
@@ -443,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_behind_a_relay_is_shown_with_its_name_and_names_stay_text() {
+    fn a_subscriber_shows_the_escaped_name_of_its_relay() {
         let relay = Subscriber {
             name: "<b>edge".to_string(),
             relay: true,
@@ -453,22 +415,22 @@ mod tests {
             relay_id: relay.subscriber_id.clone(),
             ..subscriber(2)
         };
-        let text = subscribers(&listed(vec![relay, behind])).into_string();
+        let text = subscribers(&listing(vec![relay, behind])).into_string();
         let there = "<bdi>n2</bdi>, behind relay <bdi>&lt;b&gt;edge</bdi>";
         assert!(text.contains(there) && !text.contains("<b>"), "{text}");
     }
 
     #[test]
-    fn a_namespace_that_nobody_subscribed_to_is_only_named() {
-        let one = |listed| Distribution {
+    fn a_namespace_is_unused_only_if_it_certainly_has_no_subscribers() {
+        let one = |listing| Distribution {
             name: "orders".to_string(),
-            listed: Ok(listed),
+            listing: Ok(listing),
         };
-        assert!(one(listed(Vec::new())).is_unused());
-        assert!(!one(listed(vec![subscriber(1)])).is_unused());
-        let silent = Listed {
+        assert!(one(listing(Vec::new())).is_unused());
+        assert!(!one(listing(vec![subscriber(1)])).is_unused());
+        let silent = Listing {
             primary_answered: false,
-            ..listed(Vec::new())
+            ..listing(Vec::new())
         };
         assert!(!one(silent).is_unused());
     }

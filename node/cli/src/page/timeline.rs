@@ -1,18 +1,20 @@
-//! Changes of primaries over time, as bars that lead to what happened then.
+//! Draws changes of primaries over time as a bar chart. Each bar links to the changes in its interval.
 
-use super::html::{Html, counted};
+use super::html::counted;
+use maud::{Markup, html};
 use understudy_client::v1::FailoverInfo;
 use understudy_ports::clock::utc;
 
 const BARS: u64 = 48;
+/// The horizontal distance between bars, in SVG units.
 const STEP: u64 = 20;
 const HEIGHT: u64 = 100;
-/// The shortest time that is drawn, in milliseconds.
-const SHORTEST: u64 = BARS * 1_000;
-/// Clocks say anything; no later moment has a place.
-const LATEST: u64 = 1 << 48;
+/// The shortest time span of the chart.
+const SPAN_MS_MIN: u64 = BARS * 1_000;
+/// Later timestamps are clamped to this one, so that a wrong clock cannot cause an overflow.
+const TIME_MS_MAX: u64 = 1 << 48;
 
-/// Clean moves that somebody or something wanted.
+/// Returns whether the change was requested, as opposed to caused by a failure.
 pub(super) fn is_planned(failover: &FailoverInfo) -> bool {
     matches!(failover.reason.as_str(), "hand-over" | "forced")
 }
@@ -23,7 +25,7 @@ struct Bar {
     unplanned: u64,
 }
 
-/// When the first bar begins, how long each is, and how high.
+/// The bars, with the start of the first one and the time span of each in milliseconds.
 #[derive(Debug, PartialEq, Eq)]
 struct Bars {
     from: u64,
@@ -32,12 +34,12 @@ struct Bars {
 }
 
 impl Bars {
-    /// `None`: there is nothing to draw.
+    /// Returns `None` if there are no failovers.
     fn of(failovers: &[&FailoverInfo]) -> Option<Bars> {
-        let at = |failover: &&FailoverInfo| failover.at_ms.min(LATEST);
+        let at = |failover: &&FailoverInfo| failover.at_ms.min(TIME_MS_MAX);
         let from = failovers.iter().map(at).min()?;
         let to = failovers.iter().map(at).max()?;
-        let length = (to - from).max(SHORTEST) / BARS + 1;
+        let length = (to - from).max(SPAN_MS_MIN) / BARS + 1;
         let mut bars = vec![Bar::default(); BARS as usize];
         for failover in failovers {
             let bar = &mut bars[((at(failover) - from) / length) as usize];
@@ -50,81 +52,53 @@ impl Bars {
     }
 }
 
-pub(super) fn draw(failovers: &[&FailoverInfo]) -> Html {
-    let mut html = Html::default();
+pub(super) fn draw(failovers: &[&FailoverInfo]) -> Markup {
     let Some(Bars { from, length, bars }) = Bars::of(failovers) else {
-        return html;
+        return Markup::default();
     };
-    let most = bars
-        .iter()
-        .map(|bar| bar.planned + bar.unplanned)
-        .max()
-        .unwrap_or(1)
-        .max(1);
-    html.markup(
-        "<svg viewBox=\"0 -14 960 132\" role=\"group\" aria-label=\"Failovers over time\">",
-    );
-    html.markup("<text x=\"0\" y=\"-3\">")
-        .text(most)
-        .markup("</text><path class=\"axis\" d=\"M0 100H960\"/>");
-    for (at, bar) in (0..).zip(&bars).filter(|(_, bar)| **bar != Bar::default()) {
-        let (begins, ends) = (from + at * length, from + (at + 1) * length);
-        // Few are seen beside many.
-        let high = |number: u64| {
-            if number == 0 {
-                0
-            } else {
-                (number * HEIGHT / most).max(3)
+    let totals = bars.iter().map(|bar| bar.planned + bar.unplanned);
+    let max = totals.fold(1, u64::max);
+    // The minimum height keeps small bars visible beside large ones.
+    let height_of = |number: u64| match number {
+        0 => 0,
+        _ => (number * HEIGHT / max).max(3),
+    };
+    html! {
+        svg viewBox="0 -14 960 132" role="group" aria-label="Failovers over time" {
+            text x="0" y="-3" { (max) }
+            path.axis d="M0 100H960" {}
+            @for (index, bar) in (0..BARS).zip(&bars).filter(|(_, bar)| **bar != Bar::default()) {
+                @let start = from + index * length;
+                @let (planned, unplanned) = (height_of(bar.planned), height_of(bar.unplanned));
+                a href={ "failovers?from=" (start) "&to=" (start + length) } {
+                    title {
+                        (utc(start)) ": " (counted(bar.unplanned, "failover", "failovers"))
+                        ", " (counted(bar.planned, "hand-over", "hand-overs"))
+                    }
+                    @for (class, height, base) in [("fine", planned, 0), ("bad", unplanned, planned)] {
+                        @if height > 0 {
+                            rect class=(class) x=(index * STEP + 1) y=(HEIGHT.saturating_sub(height + base))
+                                width="18" height=(height) {}
+                        }
+                    }
+                }
             }
-        };
-        let (planned, unplanned) = (high(bar.planned), high(bar.unplanned));
-        html.markup("<a href=\"failovers?from=")
-            .text(begins)
-            .markup("&amp;to=")
-            .text(ends)
-            .markup("\"><title>");
-        html.text(utc(begins))
-            .markup(": ")
-            .text(counted(bar.unplanned, "failover", "failovers"));
-        html.markup(", ")
-            .text(counted(bar.planned, "hand-over", "hand-overs"))
-            .markup("</title>");
-        for (class, height, above) in [("fine", planned, 0), ("bad", unplanned, planned)] {
-            if height > 0 {
-                html.markup("<rect class=\"")
-                    .markup(class)
-                    .markup("\" x=\"")
-                    .text(at * STEP + 1)
-                    .markup("\" y=\"");
-                html.text(HEIGHT.saturating_sub(height + above))
-                    .markup("\" width=\"18\" height=\"")
-                    .text(height)
-                    .markup("\"/>");
+            @for index in (0..4).map(|quarter| quarter * BARS / 4) {
+                text y="114" x=(index * STEP) { (axis_label(from + index * length, length * BARS)) }
             }
         }
-        html.markup("</a>");
     }
-    for quarter in 0..4 {
-        let bar = quarter * BARS / 4;
-        html.markup("<text y=\"114\" x=\"")
-            .text(bar * STEP)
-            .markup("\">");
-        html.text(short(from + bar * length, length * BARS))
-            .markup("</text>");
-    }
-    html.markup("</svg>");
-    html
 }
 
-/// The parts of a moment that differ within that time.
-fn short(at_ms: u64, within_ms: u64) -> String {
-    let whole = utc(at_ms);
+/// Formats only the parts of a time that vary within a span of `within_ms`.
+fn axis_label(at_ms: u64, within_ms: u64) -> String {
+    let full = utc(at_ms);
     let part = match within_ms {
-        0..3_600_000 => whole.get(11..19),
-        3_600_000..86_400_000 => whole.get(11..16),
-        _ => whole.get(5..16),
+        0..3_600_000 => full.get(11..19),
+        3_600_000..86_400_000 => full.get(11..16),
+        _ => full.get(5..16),
     };
-    part.unwrap_or(&whole).replace('T', " ")
+    part.unwrap_or(&full).replace('T', " ")
 }
 
 #[cfg(test)]
@@ -150,7 +124,7 @@ mod tests {
             (bars.bars[0], bars.bars[BARS as usize - 1]),
             (of(1, 0), of(1, 1))
         );
-        // One alone, and a clock that says anything.
+        // A single failover, and a timestamp from a wrong clock.
         assert_eq!(Bars::of(&[&all[0]]).unwrap().bars[0], of(1, 0));
         let far = [at(0, ""), at(u64::MAX, "")];
         let far = Bars::of(&far.iter().collect::<Vec<_>>()).unwrap();

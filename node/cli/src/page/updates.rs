@@ -1,16 +1,16 @@
-//! Updates that wait for the consent of subscribers: who stands in the way, and the form that cancels one.
+//! Renders updates that wait for the consent of subscribers, and handles the form that cancels one.
 //!
-//! This process tells the primary for whoever cancels. Which keys an update changes only the primary knows, so it takes the right to
-//! write all of the namespace.
+//! This process sends the cancellation on the visitor's behalf. Only the primary knows which keys an update changes, so the visitor needs
+//! the right to write the entire namespace.
 
-use super::Page;
-use super::frame::{Tab, page_as};
+use super::frame::{Tab, render_with_status};
 use super::guard::Visitor;
-use super::html::{Html, Query, count};
-use super::login;
+use super::html::{UrlEncoded, alert, count, data, hidden_input};
+use super::{NO_ENDPOINT, Page, login};
 use axum::extract::{Form, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Redirect, Response};
+use maud::{Markup, html};
 use serde::Deserialize;
 use std::time::Duration;
 use understudy_client::object::request_id;
@@ -21,146 +21,136 @@ use understudy_ports::access::{On, Rights, status_of};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_protocol::tables::access::Right;
 
-/// Of those who have not accepted an update.
+/// The maximum number of subscribers listed as not having accepted an update.
 const NAMED_MAX: usize = 20;
 
-/// What a visitor may do with the updates of a namespace.
-pub(super) enum May<'v> {
-    /// With the secret word of his page.
+/// The actions that a visitor may take on the updates of a namespace.
+pub(super) enum Permission<'v> {
+    /// The visitor may cancel, with this CSRF token.
     Cancel(&'v str),
-    /// Why he has the right to cancel, and cannot do it here.
+    /// The visitor has the right to cancel, but not over this connection, for this reason.
     CancelElsewhere(&'static str),
-    Look,
+    ReadOnly,
 }
 
-fn all_of(namespace: &str) -> On<'_> {
+fn all_keys(namespace: &str) -> On<'_> {
     On::Keys {
         namespace,
         prefix: b"",
     }
 }
 
-impl May<'_> {
+impl Permission<'_> {
     pub fn of<'v>(
         visitor: &'v Visitor,
         rights: &Result<Rights, Failure>,
         namespace: &str,
-    ) -> May<'v> {
-        let all = all_of(namespace);
-        match (rights, visitor.cannot_change()) {
-            (Ok(rights), why) if rights.covers(Right::Write, all) => {
-                why.map_or(May::Cancel(&visitor.word), May::CancelElsewhere)
-            }
-            _ => May::Look,
+    ) -> Permission<'v> {
+        let all = all_keys(namespace);
+        match (rights, visitor.read_only_reason()) {
+            (Ok(rights), why) if rights.covers(Right::Write, all) => why.map_or(
+                Permission::Cancel(&visitor.csrf),
+                Permission::CancelElsewhere,
+            ),
+            _ => Permission::ReadOnly,
         }
     }
 }
 
-/// `age`: of what is known of it.
-pub(super) fn waiting(namespace: &str, open: &OpenUpdate, age: Duration, may: &May<'_>) -> Html {
-    let mut html = Html::default();
+/// Renders an update with the subscribers that block it. `age` is the time since `open` was fetched.
+pub(super) fn open_update(
+    namespace: &str,
+    open: &OpenUpdate,
+    age: Duration,
+    permission: &Permission<'_>,
+) -> Markup {
     let Some(id) = open.request_id.as_ref().and_then(request_id) else {
-        return html;
+        return Markup::default();
     };
     let left = Duration::from_millis(open.left_ms.into()).saturating_sub(age);
-    html.markup("<div class=\"note warn\"><p>Update <bdi>")
-        .text(id)
-        .markup("</bdi> waits for consent: ")
-        .text(count(open.accepted.into()))
-        .markup(" of ")
-        .text(count(open.asked.into()))
-        .markup(" subscribers accepted it, ")
-        .text(left.as_secs_f64().ceil())
-        .markup(" s are left.")
-        .markup(match open.willing {
-            true => " One that accepts it is enough.</p><ul>",
-            false => "</p><ul>",
-        });
     let named = open.missing.iter().take(NAMED_MAX);
-    for refusal in named.clone() {
-        html.markup("<li>").data(refusal.name.as_bytes());
-        match refusal.reason.as_str() {
-            "" => html.markup(" has not answered"),
-            why => html.markup(" refuses: ").data(why.as_bytes()),
-        };
-        html.markup("</li>");
-    }
     let more = open.asked.saturating_sub(open.accepted);
     let more = more.saturating_sub(named.len() as u32);
-    if more > 0 {
-        html.markup("<li>and ")
-            .text(count(more.into()))
-            .markup(" more</li>");
-    }
-    html.markup("</ul>");
-    match may {
-        May::Cancel(word) => {
-            html.markup("<form method=\"post\" action=\"subscribers\">");
-            for (name, value) in [
-                ("namespace", namespace),
-                ("request", &id.to_string()),
-                ("word", word),
-            ] {
-                html.markup("<input type=\"hidden\" name=\"")
-                    .markup(name)
-                    .markup("\" value=\"")
-                    .text(value)
-                    .markup("\">");
+    html! {
+        div.note.warn {
+            p {
+                "Update " bdi { (id) } " waits for consent: " (count(open.accepted.into())) " of " (count(open.asked.into()))
+                " subscribers accepted it, " (left.as_secs_f64().ceil()) " s are left."
+                @if open.willing { " One that accepts it is enough." }
             }
-            html.markup("<button>Cancel this update</button></form>");
+            ul {
+                @for refusal in named {
+                    li {
+                        (data(refusal.name.as_bytes()))
+                        @if refusal.reason.is_empty() { " has not answered" }
+                        @else { " refuses: " (data(refusal.reason.as_bytes())) }
+                    }
+                }
+                @if more > 0 { li { "and " (count(more.into())) " more" } }
+            }
+            @match permission {
+                Permission::Cancel(csrf) => {
+                    form method="post" action="subscribers" {
+                        (hidden_input("namespace", namespace))
+                        (hidden_input("request", &id.to_string()))
+                        (hidden_input("word", csrf))
+                        button { "Cancel this update" }
+                    }
+                }
+                Permission::CancelElsewhere(reason) => {
+                    p { "You cannot cancel it here: " (reason) " " code { "understudy request --cancel" } "." }
+                }
+                Permission::ReadOnly => {}
+            }
         }
-        May::CancelElsewhere(why) => {
-            html.markup("<p>You cannot cancel it here: ")
-                .text(why)
-                .markup(" <code>understudy request --cancel</code>.</p>");
-        }
-        May::Look => {}
     }
-    html.markup("</div>");
-    html
 }
 
 #[derive(Deserialize)]
 pub(super) struct Cancellation {
     namespace: String,
     request: String,
-    word: String,
+    #[serde(rename = "word")]
+    csrf: String,
 }
 
 pub(super) async fn cancel(
-    State(this): State<Page>,
+    State(page): State<Page>,
     visitor: Visitor,
-    Form(asked): Form<Cancellation>,
+    Form(form): Form<Cancellation>,
 ) -> Result<Response, Response> {
-    visitor.check_form(&asked.word)?;
-    let who = visitor.enter(&this)?;
-    let namespace = asked.namespace.as_str();
-    who.may(Right::Write, all_of(namespace))
-        .map_err(|failure| login::instead(&this, &visitor, &failure))?;
-    let id = asked.request.parse::<RequestId>();
-    let id = id.map_err(|why| told(&this, StatusCode::BAD_REQUEST, &why.to_string()))?;
-    let Some(cluster) = &this.cluster else {
-        let why = "this process knows no public port of the cluster; open the page of a manager or a node";
-        return Err(told(&this, StatusCode::SERVICE_UNAVAILABLE, why));
+    visitor.check_form(&form.csrf)?;
+    let who = visitor.authorize(&page)?;
+    let namespace = form.namespace.as_str();
+    who.may(Right::Write, all_keys(namespace))
+        .map_err(|failure| login::denied_page(&page, &visitor, &failure))?;
+    let id = form.request.parse::<RequestId>();
+    let id = id.map_err(|why| error_page(&page, StatusCode::BAD_REQUEST, &why.to_string()))?;
+    let Some(cluster) = &page.cluster else {
+        return Err(error_page(
+            &page,
+            StatusCode::SERVICE_UNAVAILABLE,
+            NO_ENDPOINT,
+        ));
     };
     who.begins(|| format!("cancel update {id} of namespace {namespace}"));
     let cancelled = cluster.client.namespace(namespace).cancel(id).await;
     who.ended(|| outcome(&cancelled));
     match cancelled {
         Ok(()) => {
-            tracing::info!(namespace, request = %id, by = %who, "cancelled on the page");
+            tracing::info!(namespace, request = %id, by = %who, "admin page: update cancelled");
         }
         Err(Error::NotFound(failure)) if failure.reason == Reason::NotFound => {
-            // The same form again, or something else ended it.
+            // The update no longer waits. Either this form was sent before, or the update ended in another way.
             if !was_declined(&cluster.client, namespace, id).await {
                 let why = "It no longer waits for consent, and was not cancelled. The command understudy request shows its outcome.";
-                return Err(told(&this, StatusCode::CONFLICT, why));
+                return Err(error_page(&page, StatusCode::CONFLICT, why));
             }
         }
-        Err(error) => return Err(failed(&this, &error)),
+        Err(error) => return Err(failure_page(&page, &error)),
     }
-    let there = format!("subscribers?cancelled={}", Query(&id.to_string()));
-    Ok(Redirect::to(&there).into_response())
+    let location = format!("subscribers?cancelled={}", UrlEncoded(&id.to_string()));
+    Ok(Redirect::to(&location).into_response())
 }
 
 fn outcome(cancelled: &Result<(), Error>) -> Outcome {
@@ -176,32 +166,28 @@ async fn was_declined(client: &Client, namespace: &str, id: RequestId) -> bool {
     traces.is_ok_and(|traces| traces.found.iter().any(|trace| trace.declined.is_some()))
 }
 
-fn failed(this: &Page, error: &Error) -> Response {
+fn failure_page(page: &Page, error: &Error) -> Response {
     match error.class() {
         Class::Unknown => {
             let why = "Whether it was cancelled is not known yet. Load this page again: it sends the same request once more.";
-            told(this, StatusCode::GATEWAY_TIMEOUT, why)
+            error_page(page, StatusCode::GATEWAY_TIMEOUT, why)
         }
         _ => {
             let failure = error.failure();
             let status = failure.map_or(StatusCode::SERVICE_UNAVAILABLE, status_of);
-            told(this, status, &error.to_string())
+            error_page(page, status, &error.to_string())
         }
     }
 }
 
-/// A page with one sentence.
-fn told(this: &Page, status: StatusCode, why: &str) -> Response {
-    let mut html = Html::default();
-    html.markup("<div class=\"note bad\" role=\"alert\"><p>")
-        .text(why)
-        .markup("</p></div><p><a href=\"subscribers\">All subscribers</a></p>");
-    page_as(
+fn error_page(page: &Page, status: StatusCode, message: &str) -> Response {
+    let body = html! { (alert(message)) p { a href="subscribers" { "All subscribers" } } };
+    render_with_status(
         status,
-        &this.process,
+        &page.process,
         Tab::Subscribers,
         "Subscribers",
-        &html,
+        &body,
     )
 }
 
@@ -213,7 +199,7 @@ mod tests {
     use understudy_client::v1::Refusal;
 
     #[test]
-    fn an_update_is_shown_with_who_stands_in_its_way_and_cancelled_by_whoever_may() {
+    fn an_update_lists_its_blockers_and_has_a_form_only_with_permission() {
         let refusal = |name: &str, reason: &str| Refusal {
             name: name.to_string(),
             reason: reason.to_string(),
@@ -232,11 +218,11 @@ mod tests {
                 .collect(),
             ..OpenUpdate::default()
         };
-        let shown = |may| {
+        let render = |permission| {
             let age = Duration::from_secs(2);
-            waiting("<b>", &open, age, &may).into_string()
+            open_update("<b>", &open, age, &permission).into_string()
         };
-        let text = shown(May::Cancel("word"));
+        let text = render(Permission::Cancel("word"));
         for part in [
             "1,900 of 2,000 subscribers accepted it, 8 s are left.",
             "<li><bdi>a</bdi> refuses: <bdi>&lt;i&gt;port</bdi></li><li><bdi>b</bdi> has not answered</li>",
@@ -247,8 +233,8 @@ mod tests {
         ] {
             assert!(text.contains(part), "{part}: {text}");
         }
-        for may in [May::Look, May::CancelElsewhere("use TLS")] {
-            assert!(!shown(may).contains("<form"));
+        for permission in [Permission::ReadOnly, Permission::CancelElsewhere("use TLS")] {
+            assert!(!render(permission).contains("<form"));
         }
     }
 }
