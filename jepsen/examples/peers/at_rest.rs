@@ -1,35 +1,37 @@
-//! `peers at-rest`: what is kept while nothing happens, and what much of it costs those who work: objects, shards, clients.
+//! `peers at-rest`: measures idle resource usage, and how many idle objects, shards or clients affect a write load.
 //!
-//! Each part has a new cluster. What a load of 64 clients writes there is measured before, and again with everything in place.
+//! Each part starts a new cluster. A load of 64 clients is measured before and after the idle objects, shards or clients are added.
 
-use crate::load::{Data, Span, key};
+use crate::load::{Dataset, Timing, key};
 use crate::loaded;
-use crate::stage::{Places, VALUE_BYTES, run};
+use crate::runner::{Paths, VALUE_BYTES, run};
 use crate::subjects::CLIENTS;
-use crate::understudy::{Mode, Understudy, What};
-use crate::used::{cpu, folder_bytes, resident_bytes};
-use crate::{etcd::Etcd, redis::Redis, rows::median, servers::Servers};
+use crate::understudy::{Mode, Op, Understudy};
+use crate::usage::dir_bytes;
+use crate::{etcd::Etcd, redis::Redis, rows::median};
 use anyhow::Context;
 use futures::stream::{StreamExt, TryStreamExt, iter};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use understudy_client::proto::limits::SHARDS_PER_NAMESPACE_MAX;
 use understudy_client::{Client, Settings};
 use understudy_jepsen::say;
+use understudy_tools::measure::procfs;
 
-/// With the servers' default number of shards.
+/// The namespace of the baseline load. It has the default number of shards.
 const FEW: &str = "few";
 const MANY: &str = "many";
-/// Until what was just made is at rest.
+/// The time for a cluster to become idle after a change.
 const SETTLE: Duration = Duration::from_secs(5);
-/// Clients that connect at a time.
-const AT_A_TIME: usize = 32;
+/// The number of clients that connect concurrently.
+const CONCURRENCY: usize = 32;
 const DEADLINE: Duration = Duration::from_secs(60);
 
 #[derive(clap::Args, Clone, Debug)]
-pub struct Amounts {
+pub struct Sizes {
     /// Objects of 256 B; 10,000,000 take a quarter of an hour or more. 0: leave this part out
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(0..=100_000_000))]
     pub objects: u64,
@@ -41,73 +43,74 @@ pub struct Amounts {
     pub clients: u32,
 }
 
-/// What was found, in the order in which it was.
+/// One measured quantity. The report lists facts in the order of measurement.
 #[derive(Serialize)]
 pub struct Fact {
     part: String,
     what: &'static str,
-    /// One for each process, where there are several.
+    /// One value per process, if the fact concerns several processes.
     values: Vec<f64>,
     unit: &'static str,
 }
 
-pub struct Rest {
-    places: Places,
-    span: Span,
+pub struct IdleBench {
+    paths: Paths,
+    timing: Timing,
     rounds: u32,
     part: String,
     facts: Vec<Fact>,
-    /// Lines go out while the work goes on.
-    aloud: bool,
+    /// Whether facts are printed as they are measured.
+    print: bool,
 }
 
-impl Rest {
-    pub fn new(places: Places, span: Span, rounds: u32, aloud: bool) -> Rest {
-        Rest {
-            places,
-            span,
+impl IdleBench {
+    pub fn new(paths: Paths, timing: Timing, rounds: u32, print: bool) -> IdleBench {
+        IdleBench {
+            paths,
+            timing,
             rounds,
             part: String::new(),
             facts: Vec::new(),
-            aloud,
+            print,
         }
     }
 
-    pub async fn run(mut self, amounts: &Amounts) -> anyhow::Result<Vec<Fact>> {
+    pub async fn run(mut self, sizes: &Sizes) -> anyhow::Result<Vec<Fact>> {
         self.new_clusters().await?;
-        if amounts.shards > 0 {
-            self.shards(amounts.shards).await?;
+        if sizes.shards > 0 {
+            self.shards(sizes.shards).await?;
         }
-        if amounts.clients > 0 {
-            self.clients(amounts.clients).await?;
+        if sizes.clients > 0 {
+            self.clients(sizes.clients).await?;
         }
-        if amounts.objects > 0 {
-            self.objects(amounts.objects).await?;
+        if sizes.objects > 0 {
+            self.objects(sizes.objects).await?;
         }
         Ok(self.facts)
     }
 
-    /// Everybody's, with nothing in it.
+    /// Measures an empty cluster of each system.
     async fn new_clusters(&mut self) -> anyhow::Result<()> {
         self.begin("a new cluster of 3 managers and 3 nodes");
-        let understudy = Understudy::start(&self.places.understudy, &self.places.data).await?;
-        understudy.make(FEW, Mode::Lazy, 0).await?;
-        self.idle(understudy.servers(), &["node", "manager"])
+        let understudy = self.start().await?;
+        self.idle_understudy(&understudy, &["node", "manager"])
             .await?;
         drop(understudy);
         self.begin("etcd, 3 new members");
-        let etcd = Etcd::start(&self.places.etcd, &self.places.data).await?;
-        self.idle(etcd.servers(), &["etcd"]).await?;
+        let etcd = Etcd::start(&self.paths.etcd, &self.paths.data).await?;
+        self.idle(etcd.servers.dir(), &[("etcd", etcd.servers.pids())])
+            .await?;
         drop(etcd);
         self.begin("redis, a new primary and 2 replicas");
-        let redis = Redis::start(&self.places.redis, &self.places.data).await?;
-        self.idle(redis.servers(), &["redis"]).await
+        let redis = Redis::start(&self.paths.redis, &self.paths.data).await?;
+        self.idle(redis.servers.dir(), &[("redis", redis.servers.pids())])
+            .await
     }
 
     async fn shards(&mut self, count: u32) -> anyhow::Result<()> {
         self.begin("few shards");
         let understudy = self.start().await?;
-        let data = Data::new(VALUE_BYTES);
+        let data = Dataset::new(VALUE_BYTES);
         self.puts(&understudy, FEW, &data).await?;
         self.begin(format!("{count} idle shards beside them"));
         let mut left = count;
@@ -117,10 +120,12 @@ impl Rest {
                 break;
             }
             let name = format!("{MANY}-{number}");
-            understudy.make(&name, Mode::Lazy, shards).await?;
+            understudy
+                .create_namespace(&name, Mode::Lazy, shards)
+                .await?;
             left -= shards;
         }
-        self.idle(understudy.servers(), &["node", "manager"])
+        self.idle_understudy(&understudy, &["node", "manager"])
             .await?;
         self.puts(&understudy, FEW, &data).await?;
         let shards = count.min(SHARDS_PER_NAMESPACE_MAX);
@@ -131,13 +136,13 @@ impl Rest {
     async fn clients(&mut self, count: u32) -> anyhow::Result<()> {
         self.begin("few clients");
         let understudy = self.start().await?;
-        let data = Data::new(VALUE_BYTES);
-        self.idle(understudy.servers(), &["node"]).await?;
+        let data = Dataset::new(VALUE_BYTES);
+        self.idle_understudy(&understudy, &["node"]).await?;
         self.puts(&understudy, FEW, &data).await?;
         self.begin(format!("{count} connected clients beside them"));
-        allow_files();
+        raise_file_limit();
         let connected = connect(&understudy, count).await?;
-        self.idle(understudy.servers(), &["node"]).await?;
+        self.idle_understudy(&understudy, &["node"]).await?;
         self.puts(&understudy, FEW, &data).await?;
         drop(connected);
         Ok(())
@@ -146,84 +151,94 @@ impl Rest {
     async fn objects(&mut self, count: u64) -> anyhow::Result<()> {
         self.begin("few objects");
         let understudy = self.start().await?;
-        self.idle(understudy.servers(), &["node"]).await?;
-        self.puts(&understudy, FEW, &Data::new(VALUE_BYTES)).await?;
+        self.idle_understudy(&understudy, &["node"]).await?;
+        self.puts(&understudy, FEW, &Dataset::new(VALUE_BYTES))
+            .await?;
         self.begin(format!("{count} objects of {VALUE_BYTES} B"));
-        understudy.make(MANY, Mode::Lazy, 0).await?;
-        let began = std::time::Instant::now();
+        understudy.create_namespace(MANY, Mode::Lazy, 0).await?;
+        let started = std::time::Instant::now();
         loaded::load(&understudy, MANY, count).await?;
-        let per_second = count as f64 / began.elapsed().as_secs_f64();
-        self.tell("loaded", vec![per_second], "a second");
-        self.idle(understudy.servers(), &["node"]).await?;
+        let per_second = count as f64 / started.elapsed().as_secs_f64();
+        self.record("loaded", vec![per_second], "a second");
+        self.idle_understudy(&understudy, &["node"]).await?;
         self.puts(&understudy, MANY, &loaded::data(count)).await
     }
 
     async fn start(&self) -> anyhow::Result<Understudy> {
-        let understudy = Understudy::start(&self.places.understudy, &self.places.data).await?;
-        understudy.make(FEW, Mode::Lazy, 0).await?;
+        let understudy = Understudy::start(&self.paths.understudy, &self.paths.data).await?;
+        understudy.create_namespace(FEW, Mode::Lazy, 0).await?;
         Ok(understudy)
     }
 
-    /// What processes of these names keep and use while nobody asks them anything.
-    async fn idle(&mut self, servers: &Servers, names: &[&'static str]) -> anyhow::Result<()> {
+    async fn idle_understudy(
+        &mut self,
+        understudy: &Understudy,
+        roles: &[&str],
+    ) -> anyhow::Result<()> {
+        let groups: Vec<_> = roles
+            .iter()
+            .map(|role| (*role, understudy.pids_of(role)))
+            .collect();
+        self.idle(understudy.dir(), &groups).await
+    }
+
+    /// Records the memory and CPU usage of idle processes, given as groups of a role and its process ids, and the size of `dir`.
+    async fn idle(&mut self, dir: &Path, groups: &[(&str, Vec<u32>)]) -> anyhow::Result<()> {
         tokio::time::sleep(SETTLE).await;
-        for name in names {
-            let memory = servers.pids_of(name).into_iter();
-            let memory = memory.map(|pid| Ok(mebibytes(resident_bytes(pid)?)));
-            let memory: anyhow::Result<Vec<f64>> = memory.collect();
-            self.tell(words(name).0, memory?, "MiB");
+        for (role, pids) in groups {
+            let memory = pids.iter().map(|pid| procfs::rss(*pid).map(mebibytes));
+            self.record(labels(role).0, memory.collect::<Result<_, _>>()?, "MiB");
         }
-        let pids: Vec<Vec<u32>> = names.iter().map(|name| servers.pids_of(name)).collect();
-        let seconds = self.span.measured.as_secs_f64();
-        let before = each_cpu(&pids)?;
-        tokio::time::sleep(self.span.measured).await;
-        let after = each_cpu(&pids)?;
-        for ((name, before), after) in names.iter().zip(before).zip(after) {
-            let used = before.iter().zip(after);
-            let share = used.map(|(before, after)| {
-                let used = after.saturating_sub(*before);
-                100.0 * used.as_secs_f64() / seconds
-            });
-            self.tell(words(name).1, share.collect(), "% of a processor");
+        let seconds = self.timing.measured.as_secs_f64();
+        let before = each_cpu(groups)?;
+        tokio::time::sleep(self.timing.measured).await;
+        let after = each_cpu(groups)?;
+        for (((role, _), before), after) in groups.iter().zip(before).zip(after) {
+            let cpu = before
+                .iter()
+                .zip(after)
+                .map(|(before, after)| after.saturating_sub(*before));
+            let percent = cpu.map(|cpu| 100.0 * cpu.as_secs_f64() / seconds);
+            self.record(labels(role).1, percent.collect(), "% of a processor");
         }
-        let disk = mebibytes(folder_bytes(servers.folder())?);
-        self.tell("on the disk, all together", vec![disk], "MiB");
+        let disk = mebibytes(dir_bytes(dir)?);
+        self.record("on the disk, all together", vec![disk], "MiB");
         Ok(())
     }
 
-    /// How many a second 64 clients write, and what that costs the servers.
+    /// Records the put throughput of 64 clients, and the server CPU time per put.
     async fn puts(
         &mut self,
         understudy: &Understudy,
         namespace: &str,
-        data: &Arc<Data>,
+        data: &Arc<Dataset>,
     ) -> anyhow::Result<()> {
         let mut measured = Vec::new();
         for _ in 0..self.rounds {
-            let callers = understudy.callers(CLIENTS, 1, namespace, What::Put).await?;
-            let one = run(callers, data, self.span, || understudy.used()).await?;
+            let callers = understudy.callers(CLIENTS, 1, namespace, Op::Put).await?;
+            let one = run(callers, data, self.timing, || understudy.usage()).await?;
             measured.push(one);
         }
         let per_second = median(measured.iter().map(|one| one.per_second));
         let cpu = median(measured.iter().filter_map(|one| one.server_cpu_us));
-        self.tell(
+        self.record(
             "lazy puts by 64 clients",
             per_second.into_iter().collect(),
             "a second",
         );
-        self.tell("server CPU of each", cpu.into_iter().collect(), "us");
+        self.record("server CPU of each", cpu.into_iter().collect(), "us");
         Ok(())
     }
 
     fn begin(&mut self, part: impl Into<String>) {
         self.part = part.into();
-        if self.aloud {
+        if self.print {
             say!("{}", self.part);
         }
     }
 
-    fn tell(&mut self, what: &'static str, values: Vec<f64>, unit: &'static str) {
-        if self.aloud {
+    fn record(&mut self, what: &'static str, values: Vec<f64>, unit: &'static str) {
+        if self.print {
             let values: Vec<String> = values.iter().map(|value| format!("{value:.1}")).collect();
             say!("   {what:<36} {} {unit}", values.join(", "));
         }
@@ -236,8 +251,8 @@ impl Rest {
     }
 }
 
-/// Memory and time of processes that are called so.
-fn words(name: &str) -> (&'static str, &'static str) {
+/// Returns the labels of the memory fact and the CPU fact for processes of this role.
+fn labels(name: &str) -> (&'static str, &'static str) {
     match name {
         "node" => ("memory of each node", "an idle node uses"),
         "manager" => ("memory of each manager", "an idle manager uses"),
@@ -249,15 +264,18 @@ fn mebibytes(bytes: u64) -> f64 {
     bytes as f64 / 1_048_576.0
 }
 
-fn each_cpu(pids: &[Vec<u32>]) -> anyhow::Result<Vec<Vec<Duration>>> {
-    let of_all = |pids: &Vec<u32>| pids.iter().map(|pid| cpu(&[*pid])).collect();
-    pids.iter().map(of_all).collect()
+fn each_cpu(groups: &[(&str, Vec<u32>)]) -> anyhow::Result<Vec<Vec<Duration>>> {
+    let cpu = |pid: &u32| procfs::cpu_time_with_children(&[*pid]);
+    groups
+        .iter()
+        .map(|(_, pids)| pids.iter().map(cpu).collect())
+        .collect()
 }
 
-/// Clients that were answered once and stay. Each has one connection, to the node that is the primary of its key.
+/// Connects clients that send one request and then stay idle. Each has one connection, to the primary of its key.
 async fn connect(understudy: &Understudy, count: u32) -> anyhow::Result<Vec<Client>> {
-    let asks = understudy.client(Settings::default()).await?;
-    let route = asks.namespace(FEW).route().await?;
+    let admin = understudy.client(Settings::default()).await?;
+    let route = admin.namespace(FEW).route().await?;
     let one = |number: u32| {
         let route = route.clone();
         async move {
@@ -275,17 +293,17 @@ async fn connect(understudy: &Understudy, count: u32) -> anyhow::Result<Vec<Clie
             anyhow::Ok(client)
         }
     };
-    let connected = iter(0..count).map(one).buffer_unordered(AT_A_TIME);
+    let connected = iter(0..count).map(one).buffer_unordered(CONCURRENCY);
     connected.try_collect().await
 }
 
-/// As many open files as this process may have: each connection is one.
-fn allow_files() {
+/// Raises the limit of open files to its maximum, because each connection needs a file descriptor.
+fn raise_file_limit() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    let most = Rlimit {
+    let limit = Rlimit {
         current: maximum,
         maximum,
     };
-    // If it may not, the clients will tell.
-    let _ = setrlimit(Resource::Nofile, most);
+    // If this fails, the clients report the error when they connect.
+    let _ = setrlimit(Resource::Nofile, limit);
 }

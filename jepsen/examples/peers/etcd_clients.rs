@@ -1,5 +1,6 @@
-//! Clients that speak etcd v3: the same code for etcd and for Understudy's nodes. They ask the member that leads, for it would get every
-//! request anyway; streams are spread over all members.
+//! Clients for the etcd v3 API. The same code runs against etcd and against Understudy's nodes.
+//!
+//! Unary requests go to the leader, which would have to handle them anyway. Streams are spread over all members.
 
 use crate::load::Caller;
 use anyhow::{Context, ensure};
@@ -10,36 +11,36 @@ use understudy_etcd::messages::etcdserverpb::kv_client::KvClient;
 use understudy_etcd::messages::etcdserverpb::maintenance_client::MaintenanceClient;
 use understudy_etcd::messages::etcdserverpb::{PutRequest, RangeRequest, StatusRequest};
 
-const CONNECT_LIMIT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug)]
 pub struct Members {
-    /// For clients, on loopback.
+    /// The members' client ports on loopback.
     pub ports: Vec<u16>,
-    /// Its place among them.
+    /// The leader's index in `ports`.
     pub leader: usize,
 }
 
-/// What a caller asks.
+/// The operation that a caller repeats.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum What {
+pub enum Op {
     Put,
-    /// Linearizable: the leader makes sure that it still leads.
+    /// A linearizable read, for which the leader confirms its leadership.
     Get,
 }
 
 pub struct EtcdCaller {
     leader: KvClient<Channel>,
-    what: What,
+    op: Op,
 }
 
 impl Members {
-    /// If all follow the same one.
-    pub async fn ask(ports: &[u16]) -> anyhow::Result<Members> {
+    /// Finds the leader. Fails unless all members agree on it.
+    pub async fn discover(ports: &[u16]) -> anyhow::Result<Members> {
         let mut leaders = Vec::new();
         let mut found = None;
-        for (place, port) in ports.iter().enumerate() {
-            let mut member = MaintenanceClient::new(connect(*port).await?);
+        for (index, port) in ports.iter().enumerate() {
+            let mut member = MaintenanceClient::new(connect(url(*port)).await?);
             let status = member.status(StatusRequest {}).await?.into_inner();
             ensure!(status.leader != 0, "a member knows no leader");
             if status
@@ -48,36 +49,43 @@ impl Members {
                 .member_id
                 == status.leader
             {
-                found = Some(place);
+                found = Some(index);
             }
             leaders.push(status.leader);
         }
         leaders.dedup();
-        ensure!(leaders.len() == 1, "the members follow {leaders:?}");
+        ensure!(
+            leaders.len() == 1,
+            "the members disagree on the leader: {leaders:?}"
+        );
         Ok(Members {
             ports: ports.to_vec(),
-            leader: found.context("nobody says that it leads")?,
+            leader: found.context("no member is the leader")?,
         })
     }
 
-    /// A connection of its own; numbers count round the members.
+    /// Opens a new connection to a member. `number` wraps around the members.
     pub async fn connect(&self, number: usize) -> anyhow::Result<Channel> {
-        connect(self.ports[number % self.ports.len()]).await
+        connect(url(self.ports[number % self.ports.len()])).await
     }
 
-    pub async fn callers(&self, count: usize, what: What) -> anyhow::Result<Vec<EtcdCaller>> {
+    pub async fn callers(&self, count: usize, op: Op) -> anyhow::Result<Vec<EtcdCaller>> {
         let mut callers = Vec::new();
         for _ in 0..count {
             let leader = KvClient::new(self.connect(self.leader).await?);
-            callers.push(EtcdCaller { leader, what });
+            callers.push(EtcdCaller { leader, op });
         }
         Ok(callers)
     }
 }
 
-async fn connect(port: u16) -> anyhow::Result<Channel> {
-    let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{port}"))?;
-    let endpoint = endpoint.connect_timeout(CONNECT_LIMIT).tcp_nodelay(true);
+fn url(port: u16) -> String {
+    format!("http://127.0.0.1:{port}")
+}
+
+pub async fn connect(url: String) -> anyhow::Result<Channel> {
+    let endpoint = Endpoint::from_shared(url)?;
+    let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).tcp_nodelay(true);
     Ok(endpoint.connect().await?)
 }
 
@@ -92,16 +100,19 @@ pub fn put(key: Bytes, value: Bytes) -> PutRequest {
 impl Caller for EtcdCaller {
     async fn call(&mut self, key: &Bytes, value: &Bytes) -> anyhow::Result<()> {
         let key = key.clone();
-        match self.what {
-            What::Put => drop(self.leader.put(put(key, value.clone())).await?),
-            What::Get => {
-                let asked = RangeRequest {
+        match self.op {
+            Op::Put => drop(self.leader.put(put(key, value.clone())).await?),
+            Op::Get => {
+                let request = RangeRequest {
                     key,
                     ..RangeRequest::default()
                 };
-                let found = self.leader.range(asked).await?.into_inner().kvs;
+                let found = self.leader.range(request).await?.into_inner().kvs;
                 let found = found.first().map(|found| found.value.len());
-                ensure!(found == Some(value.len()), "a get finds {found:?} bytes");
+                ensure!(
+                    found == Some(value.len()),
+                    "a get returned a value of unexpected size: {found:?}"
+                );
             }
         }
         Ok(())

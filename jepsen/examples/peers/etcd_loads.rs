@@ -1,19 +1,21 @@
-//! What is measured by etcd's protocol, at etcd and at Understudy alike: calls, a failover, many leases, a long list. Watches are in
-//! `etcd_watches`.
+//! The loads that run over the etcd API against both etcd and Understudy: unary calls, a failover, many leases and a long list. The watch
+//! loads are in `etcd_watches`.
 
-use crate::etcd_clients::{EtcdCaller, Members, What, put};
+use crate::etcd_clients::{EtcdCaller, Members, Op, put};
 use crate::etcd_watches;
 use crate::load::{
-    self, Data, Measured, Paced, Seen, Span, Window, Work, beside, fill, key, works,
+    self, Dataset, Latencies, Measured, Paced, Timing, Window, Worker, background, fill, key,
+    workers,
 };
 use crate::rows::median;
-use crate::servers::Servers;
-use crate::stage::{VALUE_BYTES, run};
+use crate::runner::{VALUE_BYTES, run};
 use crate::subjects::CLIENTS;
+use crate::usage::Usage;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
+use rustix::process::{Pid, Signal, kill_process};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -26,25 +28,25 @@ use understudy_etcd::messages::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 
-/// Leases or watches of one stream.
+/// The number of leases or watches per stream.
 pub const PER_STREAM: usize = 100;
-/// As often as clients renew a lease of 10 s. It is granted for longer, so that it outlives the granting of all others.
+/// The renewal interval that clients use for a 10 s lease. The leases are granted for longer, so that none expires during the setup.
 const RENEW_EVERY: Duration = Duration::from_millis(3_333);
 const LEASE_SECONDS: i64 = 120;
-/// A list has so many times as many keys as there are leases or watches.
-const LISTED_TIMES: usize = 10;
-/// As Kubernetes asks for them.
+/// The number of keys in the list, as a multiple of `Target::many`.
+const LIST_FACTOR: usize = 10;
+/// The page size that Kubernetes uses.
 const PAGE_KEYS: i64 = 500;
-const FILLED_TOGETHER: usize = 100;
-/// Together they write 1,000 times a second.
+const FILL_BATCH: usize = 100;
+/// Together the paced writers send 1,000 puts a second.
 const WRITERS: usize = 20;
 const WRITE_EVERY: Duration = Duration::from_millis(20);
 const PROBE_EVERY: Duration = Duration::from_millis(10);
-const FAILOVER_LIMIT: Duration = Duration::from_secs(30);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Load {
-    Calls(What),
+    Calls(Op),
     WatchDelay,
     Failover,
     Leases,
@@ -52,28 +54,27 @@ pub enum Load {
     List,
 }
 
-/// A cluster that answers etcd's protocol.
-pub struct Asked<'a> {
+/// A cluster that serves the etcd API, and the parameters of its loads.
+pub struct Target<'a> {
     pub members: &'a Members,
-    pub servers: &'a Servers,
-    /// Its members' processes are called so, with `-1` and so on behind it.
-    pub name: &'static str,
-    pub span: Span,
-    /// Leases, or watches.
+    /// The process ids of all servers. The members come first, in the order of `members.ports`.
+    pub pids: Vec<u32>,
+    pub timing: Timing,
+    /// The number of leases or watches.
     pub many: usize,
 }
 
 impl Load {
-    /// Whether it needs a cluster that has done nothing else: its memory is told.
+    /// Returns whether the load reports memory usage, and therefore needs an unused cluster.
     pub fn needs_new_cluster(self) -> bool {
         matches!(self, Load::Leases | Load::Watches | Load::List)
     }
 }
 
-impl Asked<'_> {
+impl Target<'_> {
     pub async fn measure(&self, load: Load) -> anyhow::Result<Measured> {
         match load {
-            Load::Calls(what) => self.calls(what).await,
+            Load::Calls(op) => self.calls(op).await,
             Load::WatchDelay => etcd_watches::under_load(self).await,
             Load::Failover => self.failover().await,
             Load::Leases => self.leases().await,
@@ -82,21 +83,25 @@ impl Asked<'_> {
         }
     }
 
-    pub async fn through(&self, works: Vec<Work>, window: Window) -> anyhow::Result<Measured> {
-        let measured = load::measure(works, window, || async { self.servers.used() }).await?;
+    pub async fn run_workers(
+        &self,
+        workers: Vec<Worker>,
+        window: Window,
+    ) -> anyhow::Result<Measured> {
+        let measured = load::measure(workers, window, || async { Usage::by(&self.pids) }).await?;
         ensure!(
             measured.per_second > 0.0,
-            "nothing came in the measured time"
+            "nothing completed during the measurement"
         );
         Ok(measured)
     }
 
-    /// Writers that leave the servers time for something else.
-    pub async fn slow_writers<C>(
+    /// Returns paced writers, which leave the servers capacity for the measured work.
+    pub async fn paced_writers<C>(
         &self,
         wrap: impl Fn(EtcdCaller) -> C,
     ) -> anyhow::Result<Vec<Paced<C>>> {
-        let writers = self.members.callers(WRITERS, What::Put).await?.into_iter();
+        let writers = self.members.callers(WRITERS, Op::Put).await?.into_iter();
         let paced = |(number, writer)| {
             let first = WRITE_EVERY * number / WRITERS as u32;
             Paced::new(wrap(writer), first, WRITE_EVERY)
@@ -104,16 +109,20 @@ impl Asked<'_> {
         Ok((0..).zip(writers).map(paced).collect())
     }
 
-    async fn calls(&self, what: What) -> anyhow::Result<Measured> {
-        let data = Data::new(VALUE_BYTES);
-        if what == What::Get {
-            fill(self.members.callers(CLIENTS, What::Put).await?, &data).await?;
+    async fn calls(&self, op: Op) -> anyhow::Result<Measured> {
+        let data = Dataset::new(VALUE_BYTES);
+        if op == Op::Get {
+            fill(self.members.callers(CLIENTS, Op::Put).await?, &data).await?;
         }
-        let callers = self.members.callers(CLIENTS, what).await?;
-        run(callers, &data, self.span, || async { self.servers.used() }).await
+        let callers = self.members.callers(CLIENTS, op).await?;
+        run(callers, &data, self.timing, || async {
+            Usage::by(&self.pids)
+        })
+        .await
     }
 
-    /// From the leader's SIGKILL to the first acknowledged put. A put that went to the dead leader may hang, so the next one does not wait.
+    /// Measures the time from the leader's SIGKILL to the first acknowledged put. A put that is forwarded to the dead leader may hang, so
+    /// the probes do not wait for each other.
     async fn failover(&self) -> anyhow::Result<Measured> {
         let leader = self.members.leader;
         let probe = || put("probe".into(), "".into());
@@ -123,11 +132,11 @@ impl Asked<'_> {
             other.put(probe()).await?;
             others.push(other);
         }
-        // At any moment between two heartbeats.
-        sleep(self.span.warm_up.mul_f64(rand::random_range(0.5..1.0))).await;
+        // Kill the leader at a random point between two heartbeats.
+        sleep(self.timing.warm_up.mul_f64(rand::random_range(0.5..1.0))).await;
         let killed = Instant::now();
-        let name = format!("{}-{}", self.name, leader + 1);
-        self.servers.kill(&name).await?;
+        let pid = Pid::from_raw(self.pids[leader].cast_signed());
+        kill_process(pid.context("the leader has no process id")?, Signal::KILL)?;
         let (mut probes, mut due) = (JoinSet::new(), interval(PROBE_EVERY));
         let probing = async {
             for mut other in others.into_iter().cycle() {
@@ -137,15 +146,15 @@ impl Asked<'_> {
                 };
             }
         };
-        let probed = timeout(FAILOVER_LIMIT, probing).await;
-        probed.context("no put is acknowledged after the leader's end")?;
+        let probed = timeout(FAILOVER_TIMEOUT, probing).await;
+        probed.context("no put was acknowledged after the leader was killed")?;
         Ok(Measured {
             took_ms: Some(killed.elapsed().as_secs_f64() * 1e3),
             ..Measured::default()
         })
     }
 
-    /// Each with a key. What is timed is a renewal.
+    /// Measures the renewal of many leases, each with one key attached.
     async fn leases(&self) -> anyhow::Result<Measured> {
         let granting = (0..self.many / PER_STREAM).map(|number| async move {
             let channel = self.members.connect(number).await?;
@@ -153,41 +162,41 @@ impl Asked<'_> {
             anyhow::Ok((channel, ids))
         });
         let streams = try_join_all(granting).await?;
-        let window = Window::open(self.span);
-        let work = |(channel, ids)| -> Work { Box::pin(renew(channel, ids, window)) };
-        self.through(streams.into_iter().map(work).collect(), window)
+        let window = Window::open(self.timing);
+        let worker = |(channel, ids)| -> Worker { Box::pin(renew(channel, ids, window)) };
+        self.run_workers(streams.into_iter().map(worker).collect(), window)
             .await
     }
 
-    /// What is timed is a page, and a whole list. The writers change keys of the list.
+    /// Measures the latency of single pages and of complete lists, while writers update the listed keys.
     async fn list(&self) -> anyhow::Result<Measured> {
-        let keys: Vec<Bytes> = (0..self.many * LISTED_TIMES).map(key).collect();
-        let data = Data::of(keys.clone(), VALUE_BYTES);
+        let keys: Vec<Bytes> = (0..self.many * LIST_FACTOR).map(key).collect();
+        let data = Dataset::of(keys.clone(), VALUE_BYTES);
         let kv = KvClient::new(self.members.connect(self.members.leader).await?);
-        let filled = stream::iter(keys.chunks(FILLED_TOGETHER));
+        let filled = stream::iter(keys.chunks(FILL_BATCH));
         let filled = filled.map(|keys| put_all(kv.clone(), keys, data.value(0)));
         filled.buffer_unordered(8).try_collect::<()>().await?;
-        let writers = self.slow_writers(|writer| writer).await?;
-        let window = Window::open(self.span);
-        let (tell, mut told) = mpsc::unbounded_channel();
-        let mut all = beside(works(writers, &data, window));
+        let writers = self.paced_writers(|writer| writer).await?;
+        let window = Window::open(self.timing);
+        let (sender, mut receiver) = mpsc::unbounded_channel();
+        let mut all = background(workers(writers, &data, window));
         all.push(Box::pin(async move {
-            let mut seen = Seen::new();
+            let mut latencies = Latencies::default();
             sleep_until(window.from.into()).await;
             while Instant::now() < window.to {
-                tell.send(list(kv.clone(), keys.len(), &mut seen, window).await?)?;
+                sender.send(list(kv.clone(), keys.len(), &mut latencies, window).await?)?;
             }
-            Ok(seen)
+            Ok(latencies)
         }));
-        let measured = self.through(all, window).await?;
+        let measured = self.run_workers(all, window).await?;
         Ok(Measured {
-            took_ms: median(std::iter::from_fn(|| told.try_recv().ok())),
+            took_ms: median(std::iter::from_fn(|| receiver.try_recv().ok())),
             ..measured
         })
     }
 }
 
-/// The leases of one stream.
+/// Grants the leases of one stream, and attaches a key to each.
 async fn grant(channel: &Channel, stream: usize) -> anyhow::Result<Vec<i64>> {
     let (mut kv, mut leases) = (
         KvClient::new(channel.clone()),
@@ -195,11 +204,11 @@ async fn grant(channel: &Channel, stream: usize) -> anyhow::Result<Vec<i64>> {
     );
     let mut ids = Vec::new();
     for rank in stream * PER_STREAM..(stream + 1) * PER_STREAM {
-        let asked = LeaseGrantRequest {
+        let request = LeaseGrantRequest {
             ttl: LEASE_SECONDS,
             id: 0,
         };
-        let lease = leases.lease_grant(asked).await?.into_inner().id;
+        let lease = leases.lease_grant(request).await?.into_inner().id;
         let value = Bytes::from_static(&[1; VALUE_BYTES]);
         let with_lease = PutRequest {
             lease,
@@ -211,52 +220,53 @@ async fn grant(channel: &Channel, stream: usize) -> anyhow::Result<Vec<i64>> {
     Ok(ids)
 }
 
-async fn renew(channel: Channel, ids: Vec<i64>, window: Window) -> anyhow::Result<Seen> {
+async fn renew(channel: Channel, ids: Vec<i64>, window: Window) -> anyhow::Result<Latencies> {
     let every = RENEW_EVERY / ids.len() as u32;
     sleep(every.mul_f64(rand::random())).await;
-    let (ask, mut asked) = mpsc::channel(1);
-    // etcd begins its answer only when something was asked.
-    ask.send(LeaseKeepAliveRequest { id: ids[0] }).await?;
-    let asked = stream::poll_fn(move |context| asked.poll_recv(context));
-    let mut answers = LeaseClient::new(channel).lease_keep_alive(asked).await?;
-    let (mut seen, mut due, mut began) = (Seen::new(), interval(every), Instant::now());
+    let (sender, mut receiver) = mpsc::channel(1);
+    // etcd sends the response headers only after the first request.
+    sender.send(LeaseKeepAliveRequest { id: ids[0] }).await?;
+    let requests = stream::poll_fn(move |context| receiver.poll_recv(context));
+    let mut responses = LeaseClient::new(channel).lease_keep_alive(requests).await?;
+    let (mut latencies, mut due, mut started) =
+        (Latencies::default(), interval(every), Instant::now());
     for &id in ids.iter().cycle().skip(1) {
-        let answer = answers.get_mut().message().await?;
+        let response = responses.get_mut().message().await?;
         ensure!(
-            answer.is_some_and(|answer| answer.ttl > 0),
-            "a lease has ended"
+            response.is_some_and(|response| response.ttl > 0),
+            "a lease has expired"
         );
-        seen.note(began, window);
+        latencies.on_response(started, window);
         due.tick().await;
-        began = Instant::now();
-        if began >= window.to {
+        started = Instant::now();
+        if started >= window.to {
             break;
         }
-        ask.send(LeaseKeepAliveRequest { id }).await?;
+        sender.send(LeaseKeepAliveRequest { id }).await?;
     }
-    Ok(seen)
+    Ok(latencies)
 }
 
 async fn put_all(mut kv: KvClient<Channel>, keys: &[Bytes], value: &Bytes) -> anyhow::Result<()> {
     let op = |key: &Bytes| RequestOp {
         request: Some(Request::RequestPut(put(key.clone(), value.clone()))),
     };
-    let asked = TxnRequest {
+    let request = TxnRequest {
         success: keys.iter().map(op).collect(),
         ..TxnRequest::default()
     };
-    kv.txn(asked).await?;
+    kv.txn(request).await?;
     Ok(())
 }
 
-/// All keys at the revision of the first page. Tells the milliseconds that it took.
+/// Lists all keys at the revision of the first page, and returns the duration in milliseconds.
 async fn list(
     mut kv: KvClient<Channel>,
     keys: usize,
-    seen: &mut Seen,
+    latencies: &mut Latencies,
     window: Window,
 ) -> anyhow::Result<f64> {
-    let mut asked = RangeRequest {
+    let mut request = RangeRequest {
         key: "key-".into(),
         range_end: "key.".into(),
         limit: PAGE_KEYS,
@@ -264,17 +274,20 @@ async fn list(
     };
     let (first, mut listed) = (Instant::now(), 0);
     loop {
-        let began = Instant::now();
-        let page = kv.range(asked.clone()).await?.into_inner();
-        seen.note(began, window);
-        if asked.revision == 0 {
-            asked.revision = page.header.context("a page without a header")?.revision;
+        let started = Instant::now();
+        let page = kv.range(request.clone()).await?.into_inner();
+        latencies.on_response(started, window);
+        if request.revision == 0 {
+            request.revision = page.header.context("a page without a header")?.revision;
         }
-        let is_newer = page.kvs.iter().any(|it| it.mod_revision > asked.revision);
-        ensure!(!is_newer, "a page is newer than its list");
+        let is_newer = page.kvs.iter().any(|it| it.mod_revision > request.revision);
+        ensure!(
+            !is_newer,
+            "a page has a key that is newer than the list's revision"
+        );
         listed += page.kvs.len();
         match page.kvs.last() {
-            Some(last) if page.more => asked.key = [&last.key[..], &[0]].concat().into(),
+            Some(last) if page.more => request.key = [&last.key[..], &[0]].concat().into(),
             _ => break,
         }
     }

@@ -1,9 +1,9 @@
-//! The delay of watches: from when a put is sent until a watch tells of it. Each value begins with that time.
+//! Measures watch latency: the time from sending a put until a watch reports it. Each value starts with its send time.
 
-use crate::etcd_clients::{EtcdCaller, What};
-use crate::etcd_loads::{Asked, PER_STREAM};
-use crate::load::{Caller, Data, Measured, Seen, Window, Work, beside, key, works};
-use crate::stage::VALUE_BYTES;
+use crate::etcd_clients::{EtcdCaller, Op};
+use crate::etcd_loads::{PER_STREAM, Target};
+use crate::load::{Caller, Dataset, Latencies, Measured, Window, Worker, background, key, workers};
+use crate::runner::VALUE_BYTES;
 use crate::subjects::CLIENTS;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
@@ -17,10 +17,10 @@ use understudy_etcd::messages::etcdserverpb::watch_client::WatchClient;
 use understudy_etcd::messages::etcdserverpb::watch_request::RequestUnion;
 use understudy_etcd::messages::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 
-/// From which the times in values count.
+/// The origin of the timestamps in values.
 static ZERO: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// Puts values that tell when they were sent.
+/// A caller that writes the send time into each value.
 struct Stamping(EtcdCaller);
 
 impl Caller for Stamping {
@@ -31,44 +31,44 @@ impl Caller for Stamping {
     }
 }
 
-/// One watch of all keys at each member, while clients put as fast as they can.
-pub async fn under_load(asked: &Asked<'_>) -> anyhow::Result<Measured> {
+/// Measures one watch of all keys at each member, while clients put at full speed.
+pub async fn under_load(target: &Target<'_>) -> anyhow::Result<Measured> {
     let all = || vec![("key-".into(), "key.".into())];
-    let streams = (0..asked.members.ports.len()).map(|number| open(asked, number, all()));
+    let streams = (0..target.members.ports.len()).map(|number| open(target, number, all()));
     let streams = try_join_all(streams).await?;
-    let writers = asked.members.callers(CLIENTS, What::Put).await?;
+    let writers = target.members.callers(CLIENTS, Op::Put).await?;
     let writers = writers.into_iter().map(Stamping).collect();
-    measure(asked, streams, writers, Data::new(VALUE_BYTES)).await
+    measure(target, streams, writers, Dataset::new(VALUE_BYTES)).await
 }
 
-/// Many watches of one key each, and each put is for one of them.
-pub async fn many(asked: &Asked<'_>) -> anyhow::Result<Measured> {
-    let keys: Vec<Bytes> = (0..asked.many).map(key).collect();
+/// Measures many watches of one key each. Every put triggers one of them.
+pub async fn many(target: &Target<'_>) -> anyhow::Result<Measured> {
+    let keys: Vec<Bytes> = (0..target.many).map(key).collect();
     let streams = keys.chunks(PER_STREAM).enumerate().map(|(number, keys)| {
         let single = keys.iter().map(|key| (key.clone(), Bytes::new()));
-        open(asked, number, single.collect())
+        open(target, number, single.collect())
     });
     let streams = try_join_all(streams).await?;
-    let writers = asked.slow_writers(Stamping).await?;
-    measure(asked, streams, writers, Data::of(keys, VALUE_BYTES)).await
+    let writers = target.paced_writers(Stamping).await?;
+    measure(target, streams, writers, Dataset::of(keys, VALUE_BYTES)).await
 }
 
 async fn measure<C: Caller>(
-    asked: &Asked<'_>,
+    target: &Target<'_>,
     streams: Vec<Streaming<WatchResponse>>,
     writers: Vec<C>,
-    data: Arc<Data>,
+    data: Arc<Dataset>,
 ) -> anyhow::Result<Measured> {
-    let window = Window::open(asked.span);
-    let mut all = beside(works(writers, &data, window));
-    let listen = |answers| -> Work { Box::pin(listen(answers, window)) };
+    let window = Window::open(target.timing);
+    let mut all = background(workers(writers, &data, window));
+    let listen = |responses| -> Worker { Box::pin(listen(responses, window)) };
     all.extend(streams.into_iter().map(listen));
-    asked.through(all, window).await
+    target.run_workers(all, window).await
 }
 
-/// A stream with a watch for each key and end of a range, when all are made.
+/// Opens a stream with one watch per `(key, range_end)`, and waits until all watches are created.
 async fn open(
-    asked: &Asked<'_>,
+    target: &Target<'_>,
     number: usize,
     ranges: Vec<(Bytes, Bytes)>,
 ) -> anyhow::Result<Streaming<WatchResponse>> {
@@ -80,34 +80,41 @@ async fn open(
             ..WatchCreateRequest::default()
         })),
     });
-    let mut client = WatchClient::new(asked.members.connect(number).await?);
+    let mut client = WatchClient::new(target.members.connect(number).await?);
     let requests = stream::iter(requests).chain(stream::pending());
-    let mut answers = client.watch(requests).await?.into_inner();
+    let mut responses = client.watch(requests).await?.into_inner();
     for _ in 0..count {
-        let answer = answers.message().await?.context("a stream ended")?;
+        let response = responses.message().await?.context("a stream ended")?;
         ensure!(
-            answer.created && !answer.canceled,
-            "a watch is answered with {answer:?}"
+            response.created && !response.canceled,
+            "a watch was not created: {response:?}"
         );
     }
-    Ok(answers)
+    Ok(responses)
 }
 
-async fn listen(mut answers: Streaming<WatchResponse>, window: Window) -> anyhow::Result<Seen> {
-    let mut seen = Seen::new();
-    while let Ok(answer) = timeout_at(window.to.into(), answers.message()).await {
-        let answer = answer?.context("a stream ended")?;
-        ensure!(!answer.canceled, "a watch ended: {}", answer.cancel_reason);
-        for changed in answer.events.into_iter().filter_map(|event| event.kv) {
+async fn listen(
+    mut responses: Streaming<WatchResponse>,
+    window: Window,
+) -> anyhow::Result<Latencies> {
+    let mut latencies = Latencies::default();
+    while let Ok(response) = timeout_at(window.to.into(), responses.message()).await {
+        let response = response?.context("a stream ended")?;
+        ensure!(
+            !response.canceled,
+            "a watch was cancelled: {}",
+            response.cancel_reason
+        );
+        for changed in response.events.into_iter().filter_map(|event| event.kv) {
             let sent = changed
                 .value
                 .first_chunk()
                 .context("a value without a time")?;
-            seen.note(
+            latencies.on_response(
                 *ZERO + Duration::from_nanos(u64::from_be_bytes(*sent)),
                 window,
             );
         }
     }
-    Ok(seen)
+    Ok(latencies)
 }

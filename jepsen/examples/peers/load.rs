@@ -1,29 +1,25 @@
-//! The load, the same for everybody: each worker sends its next request when the last one is answered (a closed loop).
+//! The closed-loop workload that every system gets, built on `understudy_tools::measure::load`.
 //!
-//! Whoever is measured gets the same keys and values, the same clock around each request, and the same runtime. What the servers
-//! and the clients use meanwhile is read from the kernel when the measurement begins and when it ends.
+//! All systems get the same keys and values, the same timing code and the same runtime. Resource usage is read at the start and the end of
+//! the measurement window.
 
-use crate::used::Used;
-use anyhow::Context;
+use crate::usage::Usage;
 use bytes::Bytes;
 use futures::future::{BoxFuture, try_join_all};
-use hdrhistogram::Histogram;
-use rand::{Rng, RngExt, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde::Serialize;
-use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
+use understudy_tools::measure::load::{VALUES, drive, micros_each, random_value};
 
-/// So few that they are loaded in a few seconds everywhere, and far more than there are requests on the way.
+pub use understudy_tools::measure::load::{Latencies, Timing, Window};
+
+/// The number of keys: few enough to load in seconds on every system, and far more than there are requests in flight.
 pub const KEYS: usize = 10_000;
-/// Drawn before, so that drawing is not measured.
-const VALUES: usize = 64;
-/// The longest latency that is told apart.
-const LONGEST_US: u64 = 600_000_000;
 
-/// One client that asks one question at a time.
+/// A client with one request in flight.
 pub trait Caller: Send + 'static {
     fn call(
         &mut self,
@@ -32,27 +28,24 @@ pub trait Caller: Send + 'static {
     ) -> impl Future<Output = anyhow::Result<()>> + Send;
 }
 
-/// What is written and read.
+/// The keys and values of a load.
 #[derive(Debug)]
-pub struct Data {
+pub struct Dataset {
     keys: Vec<Bytes>,
     values: Vec<Bytes>,
 }
 
-impl Data {
-    pub fn new(value_bytes: usize) -> Arc<Data> {
-        Data::of((0..KEYS).map(key).collect(), value_bytes)
+impl Dataset {
+    pub fn new(value_bytes: usize) -> Arc<Dataset> {
+        Dataset::of((0..KEYS).map(key).collect(), value_bytes)
     }
 
-    pub fn of(keys: Vec<Bytes>, value_bytes: usize) -> Arc<Data> {
+    pub fn of(keys: Vec<Bytes>, value_bytes: usize) -> Arc<Dataset> {
         let mut rng = ChaCha8Rng::seed_from_u64(1);
-        let value = |rng: &mut ChaCha8Rng| {
-            let mut value = vec![0; value_bytes];
-            rng.fill_bytes(&mut value);
-            Bytes::from(value)
-        };
-        Arc::new(Data {
-            values: (0..VALUES).map(|_| value(&mut rng)).collect(),
+        Arc::new(Dataset {
+            values: (0..VALUES)
+                .map(|_| random_value(&mut rng, value_bytes as u32))
+                .collect(),
             keys,
         })
     }
@@ -61,87 +54,38 @@ impl Data {
         &self.values[number % VALUES]
     }
 
-    /// A key and a value.
+    /// Picks a random key and a random value.
     pub fn draw(&self, rng: &mut ChaCha8Rng) -> (&Bytes, &Bytes) {
         let key = &self.keys[rng.random_range(0..self.keys.len())];
         (key, self.value(rng.random_range(0..VALUES)))
     }
 }
 
-/// Twenty bytes.
+/// Returns a key of 20 bytes.
 pub fn key(rank: usize) -> Bytes {
     format!("key-{rank:016x}").into()
 }
 
-/// How long a measurement takes.
-#[derive(Clone, Copy, Debug)]
-pub struct Span {
-    pub warm_up: Duration,
-    pub measured: Duration,
+/// A task that runs until the end of the window, and returns the latencies of its requests.
+pub type Worker = BoxFuture<'static, anyhow::Result<Latencies>>;
+
+/// Creates one closed-loop worker per caller.
+pub fn workers<C: Caller>(callers: Vec<C>, data: &Arc<Dataset>, window: Window) -> Vec<Worker> {
+    let worker = |(number, caller)| -> Worker {
+        Box::pin(repeat(caller, data.clone(), worker_rng(number), window))
+    };
+    (0..).zip(callers).map(worker).collect()
 }
 
-/// When it begins and ends.
-#[derive(Clone, Copy, Debug)]
-pub struct Window {
-    pub from: Instant,
-    pub to: Instant,
+/// Turns workers into background load, whose latencies are discarded.
+pub fn background(workers: Vec<Worker>) -> Vec<Worker> {
+    let discard = |worker: Worker| -> Worker {
+        Box::pin(async { worker.await.map(|_| Latencies::default()) })
+    };
+    workers.into_iter().map(discard).collect()
 }
 
-impl Window {
-    /// From now on, after the warm-up.
-    pub fn open(span: Span) -> Window {
-        let from = Instant::now() + span.warm_up;
-        Window {
-            from,
-            to: from + span.measured,
-        }
-    }
-}
-
-/// What one worker saw.
-#[derive(Debug)]
-pub struct Seen {
-    latency: Histogram<u64>,
-    /// Answered inside the window.
-    answered: u64,
-}
-
-impl Seen {
-    pub fn new() -> Seen {
-        Seen {
-            latency: histogram(),
-            answered: 0,
-        }
-    }
-
-    /// A request was answered now.
-    pub fn note(&mut self, began: Instant, window: Window) {
-        let now = Instant::now();
-        if now >= window.from && now < window.to {
-            self.answered += 1;
-            let elapsed = now - began;
-            self.latency.saturating_record(elapsed.as_micros() as u64);
-        }
-    }
-}
-
-/// Works until the window is over.
-pub type Work = BoxFuture<'static, anyhow::Result<Seen>>;
-
-/// A worker for each caller.
-pub fn works<C: Caller>(callers: Vec<C>, data: &Arc<Data>, window: Window) -> Vec<Work> {
-    let work =
-        |(number, caller)| -> Work { Box::pin(repeat(caller, data.clone(), dice(number), window)) };
-    (0..).zip(callers).map(work).collect()
-}
-
-/// Workers whose own requests are not what is measured.
-pub fn beside(works: Vec<Work>) -> Vec<Work> {
-    let unseen = |work: Work| -> Work { Box::pin(async { work.await.map(|_| Seen::new()) }) };
-    works.into_iter().map(unseen).collect()
-}
-
-/// A caller that asks no more often than it is due.
+/// A caller that is limited to one request per interval. Missed intervals are skipped.
 pub struct Paced<C> {
     caller: C,
     due: Interval,
@@ -162,31 +106,28 @@ impl<C: Caller> Caller for Paced<C> {
     }
 }
 
-/// What one worker draws by.
-pub fn dice(number: u64) -> ChaCha8Rng {
+/// Returns the random generator of one worker.
+pub fn worker_rng(number: u64) -> ChaCha8Rng {
     ChaCha8Rng::seed_from_u64(2 + number)
 }
 
 async fn repeat<C: Caller>(
     mut caller: C,
-    data: Arc<Data>,
+    data: Arc<Dataset>,
     mut rng: ChaCha8Rng,
     window: Window,
-) -> anyhow::Result<Seen> {
-    let mut seen = Seen::new();
-    loop {
-        let began = Instant::now();
-        if began >= window.to {
-            return Ok(seen);
-        }
+) -> anyhow::Result<Latencies> {
+    let mut latencies = Latencies::default();
+    while let Some(started) = window.next_start(None).await {
         let (key, value) = data.draw(&mut rng);
         caller.call(key, value).await?;
-        seen.note(began, window);
+        latencies.on_response(started, window);
     }
+    Ok(latencies)
 }
 
-/// Writes every key once; the callers share them.
-pub async fn fill<C: Caller>(callers: Vec<C>, data: &Arc<Data>) -> anyhow::Result<()> {
+/// Writes every key once, dividing the keys among the callers.
+pub async fn fill<C: Caller>(callers: Vec<C>, data: &Arc<Dataset>) -> anyhow::Result<()> {
     let count = callers.len();
     let fills = callers.into_iter().enumerate().map(|(number, mut caller)| {
         let data = data.clone();
@@ -201,88 +142,58 @@ pub async fn fill<C: Caller>(callers: Vec<C>, data: &Arc<Data>) -> anyhow::Resul
     filled.into_iter().collect()
 }
 
-/// The result of one measurement. Bytes and times are for each request.
+/// The result of one measurement. CPU times and byte counts are per request, except for `resident_bytes`.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Measured {
     pub per_second: f64,
     pub p50_ms: f64,
     pub p99_ms: f64,
-    /// User and system time of all servers together.
+    /// User and system time, summed over all servers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub server_cpu_us: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_cpu_us: Option<f64>,
-    /// What all servers together gave to the disk.
+    /// Bytes written to disk, summed over all servers.
     pub disk_bytes: f64,
-    /// The values alone, as often as there are copies.
+    /// The size of the value times the number of replicas.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value_bytes: Option<f64>,
-    /// What was sent to each further copy.
+    /// Bytes sent to each secondary.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sent_bytes: Option<f64>,
-    /// What each copy put into its store, as the store counts it.
+    /// Bytes that each replica wrote to its store, by the store's own count.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stored_bytes: Option<f64>,
-    /// What all servers together have in memory at the end.
+    /// The total memory of all servers at the end.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resident_bytes: Option<f64>,
-    /// Of what is more than one request: a failover, a whole list.
+    /// The duration of an operation that spans several requests, such as a failover or a complete list.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub took_ms: Option<f64>,
 }
 
-/// Runs the workers through the window. `used` tells what servers and clients have used so far.
+/// Runs the workers until the end of the window. `probe` returns the cumulative resource usage of servers and clients.
 pub async fn measure<F>(
-    works: Vec<Work>,
+    workers: Vec<Worker>,
     window: Window,
-    used: impl Fn() -> F,
+    probe: impl Fn() -> F,
 ) -> anyhow::Result<Measured>
 where
-    F: Future<Output = anyhow::Result<Used>>,
+    F: Future<Output = anyhow::Result<Usage>>,
 {
-    let mut workers = tokio::task::JoinSet::new();
-    for work in works {
-        workers.spawn(work);
-    }
-    let watched = async {
-        tokio::time::sleep_until(window.from.into()).await;
-        let before = used().await?;
-        tokio::time::sleep_until(window.to.into()).await;
-        anyhow::Ok(used().await?.since(&before))
-    };
-    let worked = async {
-        let mut all = Seen::new();
-        while let Some(seen) = workers.join_next().await {
-            let seen = seen??;
-            all.answered += seen.answered;
-            all.latency.add(&seen.latency).context("a histogram")?;
-        }
-        anyhow::Ok(all)
-    };
-    // A worker that fails ends both.
-    let (used, seen) = tokio::try_join!(watched, worked)?;
-    Ok(sum_up(&seen, &used, window))
-}
-
-fn sum_up(seen: &Seen, used: &Used, window: Window) -> Measured {
-    let answered = seen.answered.max(1) as f64;
-    let ms = |quantile| seen.latency.value_at_quantile(quantile) as f64 / 1_000.0;
-    let micros = |cpu: Duration| cpu.as_secs_f64() * 1e6 / answered;
-    Measured {
-        per_second: seen.answered as f64 / (window.to - window.from).as_secs_f64(),
-        p50_ms: ms(0.5),
-        p99_ms: ms(0.99),
-        server_cpu_us: Some(micros(used.server_cpu)),
-        client_cpu_us: Some(micros(used.client_cpu)),
-        disk_bytes: used.disk_bytes as f64 / answered,
-        value_bytes: None,
-        sent_bytes: used.sent_bytes.map(|bytes| bytes / answered),
-        stored_bytes: used.stored_bytes.map(|bytes| bytes / answered),
-        resident_bytes: Some(used.resident_bytes as f64),
-        took_ms: None,
-    }
-}
-
-fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, LONGEST_US, 3).expect("the bounds are in order")
+    let (results, (before, after)) = drive(workers.into_iter().collect(), window, probe).await?;
+    let (latencies, usage) = (Latencies::merge(&results), after.since(&before));
+    let requests = latencies.count().max(1) as f64;
+    Ok(Measured {
+        per_second: latencies.count() as f64 / (window.to - window.from).as_secs_f64(),
+        p50_ms: latencies.quantile_ms(0.5),
+        p99_ms: latencies.quantile_ms(0.99),
+        server_cpu_us: Some(micros_each(usage.server_cpu, latencies.count())),
+        client_cpu_us: Some(micros_each(usage.client_cpu, latencies.count())),
+        disk_bytes: usage.disk_bytes as f64 / requests,
+        sent_bytes: usage.sent_bytes.map(|bytes| bytes / requests),
+        stored_bytes: usage.stored_bytes.map(|bytes| bytes / requests),
+        resident_bytes: Some(usage.resident_bytes as f64),
+        ..Measured::default()
+    })
 }

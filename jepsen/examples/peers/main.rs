@@ -1,15 +1,17 @@
-//! Understudy beside Redis and etcd, on this machine and in one run: `make bench-peers` gets all of them and starts this.
+//! Compares Understudy with Redis and etcd on this machine, in one run. `make bench-peers` installs them and starts this program.
 //!
-//!     peers                    rows of figures, each with its ratio to ours, in about a quarter of an hour
-//!     peers --rows 1,4 --json
-//!     peers at-rest            what a cluster keeps and uses while nothing happens, with much in it
-//!     peers growth             what work costs beside many watches, many objects and large objects
+//! ```text
+//! peers                    all rows of figures, with ratios; takes about 15 minutes
+//! peers --rows 1,4 --json
+//! peers at-rest            idle resource usage, also with many objects, shards and clients
+//! peers growth             how costs grow with many watches, many objects and large objects
+//! ```
 //!
-//! `rows` says what is compared, `subjects` who is measured in which order, `stage` starts them, `load` is the one load for all.
-//! `understudy`, `redis` (with `resp`), `etcd` and `echo` start their servers and have a client each. That of etcd
-//! (`etcd_clients`) also asks Understudy, with the loads of `etcd_loads` and `etcd_watches`.
+//! `subjects` lists the measurements, each a system with a load, and `rows` says which of them are compared. `runner` starts the
+//! systems and runs the workload of `load`. `understudy`, `redis` (with `resp`), `etcd` and `echo` adapt one system each. The etcd client
+//! (`etcd_clients`) also runs against Understudy, with the loads of `etcd_loads` and `etcd_watches`.
 //!
-//! For Understudy, the bytes sent are from the metric `understudy_sent_record_bytes_total`, and the bytes on disk from
+//! For Understudy, the bytes sent come from the metric `understudy_sent_record_bytes_total`, and the bytes stored from
 //! `understudy_store_bytes_total`.
 
 mod at_rest;
@@ -24,21 +26,20 @@ mod loaded;
 mod redis;
 mod resp;
 mod rows;
+mod runner;
 mod servers;
-mod stage;
 mod subjects;
-mod unary;
 mod understudy;
-mod used;
+mod usage;
 mod writer;
 
 use anyhow::{Context, ensure};
-use at_rest::{Amounts, Rest};
+use at_rest::{IdleBench, Sizes};
 use clap::{Args, Parser, Subcommand};
-use load::{Measured, Span};
-use rows::{Filled, ROWS, Row};
+use load::{Measured, Timing};
+use rows::{ROWS, Row, RowResult};
+use runner::{Paths, Runner};
 use serde::Serialize;
-use stage::{Places, Stage};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::Duration;
@@ -47,8 +48,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use understudy_jepsen::{note, say};
 
 const WARM_UP: Duration = Duration::from_secs(1);
-/// How long the last write to a disk is waited for when the run is stopped.
-const END_LIMIT: Duration = Duration::from_secs(5);
+/// The time allowed for a pending disk write when the run is stopped.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Measure Understudy beside Redis and etcd, all on this machine
 #[derive(Parser)]
@@ -57,7 +58,7 @@ struct Arguments {
     #[command(subcommand)]
     kind: Option<Kind>,
     #[command(flatten)]
-    beside: Beside,
+    compare: Compare,
 }
 
 #[derive(Subcommand)]
@@ -69,7 +70,7 @@ enum Kind {
 }
 
 #[derive(Args)]
-struct Beside {
+struct Compare {
     /// Only these rows, 1 to 16
     #[arg(long, value_delimiter = ',', value_name = "LIST", value_parser = clap::value_parser!(u8).range(1..=16))]
     rows: Vec<u8>,
@@ -83,7 +84,7 @@ struct Beside {
 #[derive(Args)]
 struct AtRest {
     #[command(flatten)]
-    amounts: Amounts,
+    sizes: Sizes,
     #[command(flatten)]
     common: Common,
 }
@@ -91,7 +92,7 @@ struct AtRest {
 #[derive(Args)]
 struct Growth {
     #[command(flatten)]
-    chosen: growth::Chosen,
+    selection: growth::Selection,
     #[command(flatten)]
     common: Common,
 }
@@ -133,27 +134,27 @@ fn main() -> ExitCode {
 impl Arguments {
     fn run(&self) -> anyhow::Result<()> {
         let runtime = tokio::runtime::Runtime::new()?;
-        let ended = runtime.block_on(async {
+        let result = runtime.block_on(async {
             let work = async {
                 match &self.kind {
-                    None => self.beside.run().await,
+                    None => self.compare.run().await,
                     Some(Kind::AtRest(at_rest)) => at_rest.run().await,
                     Some(Kind::Growth(growth)) => growth.run().await,
                 }
             };
-            // Servers and folders end with the work, whether it came to its end or not.
+            // Dropping the work stops its servers and removes their directories, whether or not it has finished.
             tokio::select! {
-                ended = work => ended,
-                stopped = stopped() => stopped,
+                result = work => result,
+                error = wait_for_signal() => error,
             }
         });
-        runtime.shutdown_timeout(END_LIMIT);
-        ended
+        runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+        result
     }
 }
 
-/// Ctrl-C, or somebody else who wants this to end.
-async fn stopped() -> anyhow::Result<()> {
+/// Waits for SIGINT, SIGTERM or SIGHUP, and returns an error.
+async fn wait_for_signal() -> anyhow::Result<()> {
     let mut interrupted = signal(SignalKind::interrupt())?;
     let mut terminated = signal(SignalKind::terminate())?;
     let mut hung_up = signal(SignalKind::hangup())?;
@@ -172,12 +173,12 @@ struct Report<T> {
     seconds: u64,
     rounds: u32,
     #[serde(flatten)]
-    found: T,
+    results: T,
 }
 
 #[derive(Serialize)]
 struct Rows {
-    rows: Vec<Filled>,
+    rows: Vec<RowResult>,
 }
 
 #[derive(Serialize)]
@@ -191,26 +192,26 @@ struct Figures {
     figures: Vec<growth::Figure>,
 }
 
-impl Beside {
+impl Compare {
     async fn run(&self) -> anyhow::Result<()> {
         let many = self.many as usize;
         ensure!(
             many.is_multiple_of(etcd_loads::PER_STREAM),
-            "--many takes whole hundreds"
+            "--many must be a multiple of 100"
         );
-        let (places, programs) = self.common.look_around()?;
-        let chosen = |row: &&Row| self.rows.is_empty() || self.rows.contains(&row.number);
-        let rows: Vec<&Row> = ROWS.iter().filter(chosen).collect();
+        let (paths, programs) = self.common.paths_and_versions()?;
+        let selection = |row: &&Row| self.rows.is_empty() || self.rows.contains(&row.number);
+        let rows: Vec<&Row> = ROWS.iter().filter(selection).collect();
         let needed = |subject: &&Subject| {
             let mut lines = rows.iter().flat_map(|row| row.lines);
             lines.any(|(_, one)| one == *subject)
         };
         let subjects: Vec<Subject> = ORDER.iter().filter(needed).copied().collect();
-        let mut found = vec![Vec::new(); subjects.len()];
-        let mut stage = Stage::new(places, self.common.span(), many);
+        let mut results = vec![Vec::new(); subjects.len()];
+        let mut runner = Runner::new(paths, self.common.timing(), many);
         for round in 1..=self.common.rounds {
-            for (subject, found) in subjects.iter().zip(&mut found) {
-                let measured = measure(&mut stage, *subject).await?;
+            for (subject, results) in subjects.iter().zip(&mut results) {
+                let measured = measure(&mut runner, *subject).await?;
                 let (per_second, p50) = (measured.per_second, measured.p50_ms);
                 match measured.took_ms {
                     Some(took) => note!("round {round}: {subject:?}: {took:.0} ms"),
@@ -218,15 +219,15 @@ impl Beside {
                         "round {round}: {subject:?}: {per_second:.0} a second, p50 {p50:.2} ms"
                     ),
                 }
-                found.push(measured);
+                results.push(measured);
             }
-            stage.clear();
+            runner.clear();
         }
         let of = |subject: Subject| {
             let at = subjects.iter().position(|one| *one == subject);
-            at.map_or(&[][..], |at| found[at].as_slice())
+            at.map_or(&[][..], |at| results[at].as_slice())
         };
-        let rows: Vec<Filled> = rows.iter().map(|row| row.fill(of)).collect();
+        let rows: Vec<RowResult> = rows.iter().map(|row| row.fill(of)).collect();
         match self.common.json {
             true => self.common.print_json(programs, Rows { rows }),
             false => {
@@ -241,27 +242,27 @@ impl Beside {
     }
 }
 
-/// Minutes of measuring are not given up for one answer that failed: whoever gave it is started anew, once.
-async fn measure(stage: &mut Stage, subject: Subject) -> anyhow::Result<Measured> {
-    let error = match stage.measure(subject).await {
+/// Measures a subject. After an error it restarts the system and retries once, so that one failed request does not waste the run.
+async fn measure(runner: &mut Runner, subject: Subject) -> anyhow::Result<Measured> {
+    let error = match runner.measure(subject).await {
         Ok(measured) => return Ok(measured),
         Err(error) => error,
     };
-    note!("{subject:?} is measured again: {error:#}");
-    stage.clear();
-    let again = stage.measure(subject).await;
+    note!("{subject:?} failed, retrying on a new cluster: {error:#}");
+    runner.clear();
+    let again = runner.measure(subject).await;
     again.with_context(|| format!("{subject:?}"))
 }
 
 impl AtRest {
     async fn run(&self) -> anyhow::Result<()> {
         let common = &self.common;
-        let (places, programs) = common.look_around()?;
+        let (paths, programs) = common.paths_and_versions()?;
         if !common.json {
             say!("{}\n", programs.join("\n"));
         }
-        let rest = Rest::new(places, common.span(), common.rounds, !common.json);
-        let facts = rest.run(&self.amounts).await?;
+        let rest = IdleBench::new(paths, common.timing(), common.rounds, !common.json);
+        let facts = rest.run(&self.sizes).await?;
         match common.json {
             true => common.print_json(programs, Facts { facts }),
             false => Ok(()),
@@ -272,103 +273,103 @@ impl AtRest {
 impl Growth {
     async fn run(&self) -> anyhow::Result<()> {
         let common = &self.common;
-        let places = common.places()?;
-        let program = version_of(&places.understudy)?;
+        let paths = common.paths()?;
+        let program = version_of(&paths.understudy)?;
         if !common.json {
             say!("{program}\n");
         }
-        let mut bench = growth::Bench::new(common.span(), common.rounds, !common.json);
-        bench.run(&places, &self.chosen).await?;
-        let found = Figures {
-            objects: self.chosen.objects,
+        let mut bench = growth::Bench::new(common.timing(), common.rounds, !common.json);
+        bench.run(&paths, &self.selection).await?;
+        let results = Figures {
+            objects: self.selection.objects,
             figures: bench.into_figures(),
         };
         match common.json {
-            true => common.print_json(vec![program], found),
+            true => common.print_json(vec![program], results),
             false => Ok(()),
         }
     }
 }
 
 impl Common {
-    fn span(&self) -> Span {
-        Span {
+    fn timing(&self) -> Timing {
+        Timing {
             warm_up: WARM_UP,
             measured: Duration::from_secs(self.seconds),
         }
     }
 
-    /// Where everything is, and which versions they are.
-    fn look_around(&self) -> anyhow::Result<(Places, Vec<String>)> {
-        let places = self.places()?;
-        let programs = [&places.understudy, &places.redis, &places.etcd];
+    /// Returns the paths, and the versions of the three programs.
+    fn paths_and_versions(&self) -> anyhow::Result<(Paths, Vec<String>)> {
+        let paths = self.paths()?;
+        let programs = [&paths.understudy, &paths.redis, &paths.etcd];
         let versions: anyhow::Result<Vec<String>> = programs
             .into_iter()
             .map(|program| version_of(program))
             .collect();
-        Ok((places, versions?))
+        Ok((paths, versions?))
     }
 
-    fn places(&self) -> anyhow::Result<Places> {
-        let places = Places {
+    fn paths(&self) -> anyhow::Result<Paths> {
+        let paths = Paths {
             understudy: match &self.binary {
                 Some(binary) => binary.clone(),
-                None => beside_this()?,
+                None => default_binary()?,
             },
             redis: self.redis.clone(),
             etcd: self.etcd.clone(),
             data: self.data_dir.clone().unwrap_or_else(std::env::temp_dir),
         };
-        std::fs::create_dir_all(&places.data)
-            .with_context(|| format!("the folder {}", places.data.display()))?;
-        if is_memory(&places.data)? {
-            let data = places.data.display();
+        std::fs::create_dir_all(&paths.data)
+            .with_context(|| format!("cannot create {}", paths.data.display()))?;
+        if is_tmpfs(&paths.data)? {
+            let data = paths.data.display();
             note!(
-                "{data} is in memory, where a sync costs nothing: --data-dir names a folder on a disk"
+                "{data} is on tmpfs, where a sync costs nothing; pass --data-dir with a directory on a disk"
             );
         }
-        Ok(places)
+        Ok(paths)
     }
 
-    fn print_json<T: Serialize>(&self, programs: Vec<String>, found: T) -> anyhow::Result<()> {
+    fn print_json<T: Serialize>(&self, programs: Vec<String>, results: T) -> anyhow::Result<()> {
         let report = Report {
             programs,
             processors: std::thread::available_parallelism()?.get(),
             seconds: self.seconds,
             rounds: self.rounds,
-            found,
+            results,
         };
         say!("{}", serde_json::to_string_pretty(&report)?);
         Ok(())
     }
 }
 
-/// cargo puts examples into a folder below that of the programs.
-fn beside_this() -> anyhow::Result<PathBuf> {
+/// Returns the path of `understudy` in the target directory. Cargo puts examples one level below it.
+fn default_binary() -> anyhow::Result<PathBuf> {
     let own = std::env::current_exe()?;
-    let folder = own.parent().and_then(Path::parent);
-    Ok(folder
-        .context("this program is in no folder")?
+    let dir = own.parent().and_then(Path::parent);
+    Ok(dir
+        .context("cannot find the target directory of this program")?
         .join("understudy"))
 }
 
-/// The first line of what it says of itself.
+/// Returns the first line of the program's `--version` output.
 fn version_of(program: &Path) -> anyhow::Result<String> {
     let output = Command::new(program).arg("--version").output();
     let output = output.with_context(|| {
         let program = program.display();
-        format!("{program} cannot be run; `make bench-peers` gets everything that is needed")
+        format!("cannot run {program}; `make bench-peers` installs everything that is needed")
     })?;
     ensure!(
         output.status.success(),
-        "{} --version fails",
+        "{} --version failed",
         program.display()
     );
     let text = String::from_utf8_lossy(&output.stdout);
     Ok(text.lines().next().unwrap_or_default().to_string())
 }
 
-fn is_memory(folder: &Path) -> anyhow::Result<bool> {
-    let kind = rustix::fs::statfs(folder)?.f_type;
+fn is_tmpfs(dir: &Path) -> anyhow::Result<bool> {
+    let kind = rustix::fs::statfs(dir)?.f_type;
     Ok(kind as u64 == libc::TMPFS_MAGIC as u64)
 }

@@ -1,104 +1,104 @@
-//! Redis, a primary with two replicas: each writes every command to its log and syncs it before it answers. And its client.
+//! Starts a Redis primary with two replicas, and implements a client. Each server appends every write to its log and syncs the log before
+//! it replies.
 
-use crate::load::{Caller, Data, Seen, Window, Work, dice};
+use crate::load::{Caller, Dataset, Latencies, Window, Worker, worker_rng};
 use crate::resp::{self, Reply};
-use crate::servers::{START_LIMIT, Servers, free_ports};
-use crate::used::Used;
+use crate::servers::{START_TIMEOUT, Servers};
+use crate::usage::Usage;
 use anyhow::{bail, ensure};
 use bytes::{Buf, Bytes, BytesMut};
 use std::collections::VecDeque;
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Instant;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
+use understudy_tools::local_cluster::free_ports;
 
 const REPLICAS: u16 = 2;
-/// So many bytes are asked for at once.
+/// The free buffer space reserved for one read.
 const READ_BYTES: usize = 16 * 1024;
-/// How long `WAIT` waits for the replicas.
+/// The timeout of `WAIT`, in milliseconds.
 const WAIT_MS: &[u8] = b"10000";
 
 pub struct Redis {
-    servers: Servers,
+    pub servers: Servers,
     port: u16,
-    /// For questions about the servers.
-    asks: Mutex<Connection>,
+    /// The connection for `INFO` commands.
+    admin: Mutex<Connection>,
 }
 
 impl Redis {
-    pub async fn start(program: &Path, inside: &Path) -> anyhow::Result<Redis> {
-        let mut servers = Servers::new(inside)?;
-        let ports = free_ports(usize::from(1 + REPLICAS), 1)?;
+    pub async fn start(program: &Path, parent: &Path) -> anyhow::Result<Redis> {
+        let mut servers = Servers::new(parent)?;
+        let ports = free_ports(usize::from(1 + REPLICAS))?;
+        let ports: Vec<u16> = ports.iter().map(|ports| ports.public).collect();
         for (number, port) in ports.iter().enumerate() {
             let name = format!("redis-{}", number + 1);
-            let folder = servers.folder_of(&name)?;
-            let (port, folder) = (port.to_string(), folder.display().to_string());
-            let mut words = [
+            let dir = servers.create_dir(&name)?;
+            let (port, dir) = (port.to_string(), dir.display().to_string());
+            let mut args = [
                 ["--port", port.as_str()],
                 ["--bind", "127.0.0.1"],
-                ["--dir", folder.as_str()],
+                ["--dir", dir.as_str()],
                 ["--appendonly", "yes"],
                 ["--appendfsync", "always"],
-                // The log is what is durable; snapshots beside it would only cost.
+                // The log provides durability, so snapshots would only add cost.
                 ["--save", ""],
                 ["--repl-diskless-sync-delay", "0"],
             ]
             .concat();
             let primary = ports[0].to_string();
             if number > 0 {
-                words.extend(["--replicaof", "127.0.0.1", primary.as_str()]);
+                args.extend(["--replicaof", "127.0.0.1", primary.as_str()]);
             }
-            let words = words.into_iter().map(String::from).collect();
-            servers.start(&name, program, words).await?;
+            let args = args.into_iter().map(String::from).collect();
+            servers.start(&name, program, args).await?;
         }
-        servers.until(START_LIMIT, || all_follow(&ports)).await?;
+        servers
+            .wait_until(START_TIMEOUT, || check_ready(&ports))
+            .await?;
         Ok(Redis {
-            asks: Mutex::new(Connection::open(ports[0]).await?),
+            admin: Mutex::new(Connection::open(ports[0]).await?),
             port: ports[0],
             servers,
         })
     }
 
-    pub fn servers(&self) -> &Servers {
-        &self.servers
-    }
-
-    pub async fn callers(&self, count: usize, what: What) -> anyhow::Result<Vec<RedisCaller>> {
+    pub async fn callers(&self, count: usize, op: Op) -> anyhow::Result<Vec<RedisCaller>> {
         let mut callers = Vec::new();
         for _ in 0..count {
             let connection = Connection::open(self.port).await?;
-            callers.push(RedisCaller { connection, what });
+            callers.push(RedisCaller { connection, op });
         }
         Ok(callers)
     }
 
-    /// One connection with so many writes on the way.
+    /// Returns a worker that keeps `depth` writes in flight on one connection.
     pub async fn pipeline(
         &self,
         depth: usize,
-        data: Arc<Data>,
+        data: Arc<Dataset>,
         window: Window,
-    ) -> anyhow::Result<Vec<Work>> {
+    ) -> anyhow::Result<Vec<Worker>> {
         let connection = Connection::open(self.port).await?;
         Ok(vec![Box::pin(pipeline(connection, depth, data, window))])
     }
 
-    /// Each replica is sent what the replication's offset counts.
-    pub async fn used(&self) -> anyhow::Result<Used> {
-        let info = self.asks.lock().await.info("replication").await?;
+    /// Returns the usage so far. The replication offset counts the bytes sent to each replica.
+    pub async fn usage(&self) -> anyhow::Result<Usage> {
+        let info = self.admin.lock().await.info("replication").await?;
         let offset = field(&info, "master_repl_offset").and_then(|offset| offset.parse().ok());
-        Ok(Used {
+        Ok(Usage {
             sent_bytes: offset,
-            ..self.servers.used()?
+            ..Usage::by(&self.servers.pids())?
         })
     }
 }
 
-/// Both replicas have everything, and the logs that they begin with.
-async fn all_follow(ports: &[u16]) -> anyhow::Result<()> {
+/// Checks that both replicas are online, and that every server has finished writing its initial log.
+async fn check_ready(ports: &[u16]) -> anyhow::Result<()> {
     let info = Connection::open(ports[0])
         .await?
         .info("replication")
@@ -110,111 +110,113 @@ async fn all_follow(ports: &[u16]) -> anyhow::Result<()> {
     );
     for port in ports {
         let info = Connection::open(*port).await?.info("persistence").await?;
-        for (name, wanted) in [
+        for (name, expected) in [
             ("aof_enabled", "1"),
             ("aof_rewrite_in_progress", "0"),
             ("aof_rewrite_scheduled", "0"),
             ("loading", "0"),
         ] {
             let found = field(&info, name);
-            ensure!(found == Some(wanted), "{name} is {found:?}");
+            ensure!(found == Some(expected), "{name} is {found:?}");
         }
     }
     Ok(())
 }
 
-/// `name:value`, one a line.
+/// Returns a field of `INFO` output, which has one `name:value` per line.
 fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
     let mut lines = info.lines();
     lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }
 
-/// What a caller asks.
+/// The operation that a caller repeats.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum What {
+pub enum Op {
     Set,
-    /// And waits until both replicas have it.
+    /// A `SET` followed by a `WAIT` for both replicas.
     SetEverywhere,
     Get,
 }
 
 pub struct RedisCaller {
     connection: Connection,
-    what: What,
+    op: Op,
 }
 
 impl Caller for RedisCaller {
     async fn call(&mut self, key: &Bytes, value: &Bytes) -> anyhow::Result<()> {
         let connection = &mut self.connection;
-        match self.what {
-            What::Get => {
+        match self.op {
+            Op::Get => {
                 connection.push(&[b"GET", key]);
                 connection.flush().await?;
-                connection.next(|reply| is_value(&reply, value.len())).await
+                connection
+                    .next(|reply| expect_value(&reply, value.len()))
+                    .await
             }
-            What::Set => {
+            Op::Set => {
                 connection.push(&[b"SET", key, value]);
                 connection.flush().await?;
-                connection.next(is_ok).await
+                connection.next(expect_ok).await
             }
-            What::SetEverywhere => {
+            Op::SetEverywhere => {
                 connection.push(&[b"SET", key, value]);
                 connection.push(&[b"WAIT", b"2", WAIT_MS]);
                 connection.flush().await?;
-                connection.next(is_ok).await?;
-                connection.next(is_everywhere).await
+                connection.next(expect_ok).await?;
+                connection.next(expect_replicated).await
             }
         }
     }
 }
 
-fn is_ok(reply: Reply<'_>) -> anyhow::Result<()> {
-    ensure!(reply == Reply::Line(b"OK"), "SET answers {reply:?}");
+fn expect_ok(reply: Reply<'_>) -> anyhow::Result<()> {
+    ensure!(
+        reply == Reply::Line(b"OK"),
+        "unexpected reply to SET: {reply:?}"
+    );
     Ok(())
 }
 
-fn is_everywhere(reply: Reply<'_>) -> anyhow::Result<()> {
-    let wanted = Reply::Number(REPLICAS.into());
-    ensure!(reply == wanted, "WAIT answers {reply:?}");
+fn expect_replicated(reply: Reply<'_>) -> anyhow::Result<()> {
+    let expected = Reply::Number(REPLICAS.into());
+    ensure!(reply == expected, "unexpected reply to WAIT: {reply:?}");
     Ok(())
 }
 
-fn is_value(reply: &Reply<'_>, bytes: usize) -> anyhow::Result<()> {
+fn expect_value(reply: &Reply<'_>, bytes: usize) -> anyhow::Result<()> {
     match reply {
         Reply::Value(Some(value)) if value.len() == bytes => Ok(()),
-        _ => bail!("GET answers {reply:?}"),
+        _ => bail!("unexpected reply to GET: {reply:?}"),
     }
 }
 
-/// A place that an answer makes free is taken at once; what is free at the same time goes out in one piece.
+/// Keeps `depth` writes in flight. Each reply is replaced by a new command at once, and commands that are ready together are sent together.
 async fn pipeline(
     mut connection: Connection,
     depth: usize,
-    data: Arc<Data>,
+    data: Arc<Dataset>,
     window: Window,
-) -> anyhow::Result<Seen> {
-    let mut rng = dice(0);
-    let mut seen = Seen::new();
-    let mut began = VecDeque::with_capacity(depth);
-    loop {
-        let now = Instant::now();
-        if now >= window.to {
-            return Ok(seen);
-        }
-        while began.len() < depth {
+) -> anyhow::Result<Latencies> {
+    let mut rng = worker_rng(0);
+    let mut latencies = Latencies::default();
+    let mut started = VecDeque::with_capacity(depth);
+    while let Some(now) = window.next_start(None).await {
+        while started.len() < depth {
             let (key, value) = data.draw(&mut rng);
             connection.push(&[b"SET", key, value]);
-            began.push_back(now);
+            started.push_back(now);
         }
         connection.flush().await?;
         connection.fill().await?;
-        while connection.take(is_ok)?.is_some() {
-            let Some(began) = began.pop_front() else {
-                bail!("an answer to no question");
+        while connection.take(expect_ok)?.is_some() {
+            let Some(started) = started.pop_front() else {
+                bail!("Redis sent a reply without a pending command");
             };
-            seen.note(began, window);
+            latencies.on_response(started, window);
         }
     }
+    Ok(latencies)
 }
 
 struct Connection {
@@ -234,9 +236,9 @@ impl Connection {
         })
     }
 
-    /// Goes out with the next `flush`.
-    fn push(&mut self, words: &[&[u8]]) {
-        resp::command(&mut self.out, words);
+    /// Buffers a command until the next `flush`.
+    fn push(&mut self, args: &[&[u8]]) {
+        resp::command(&mut self.out, args);
     }
 
     async fn flush(&mut self) -> anyhow::Result<()> {
@@ -253,7 +255,7 @@ impl Connection {
         Ok(())
     }
 
-    /// The next reply, if it is here already.
+    /// Passes the next reply to `read`, if that reply is already buffered.
     fn take<T>(
         &mut self,
         read: impl FnOnce(Reply<'_>) -> anyhow::Result<T>,
@@ -283,7 +285,7 @@ impl Connection {
         self.flush().await?;
         let text = |reply: Reply<'_>| match reply {
             Reply::Value(Some(text)) => Ok(String::from_utf8_lossy(text).into_owned()),
-            _ => bail!("INFO answers {reply:?}"),
+            _ => bail!("unexpected reply to INFO: {reply:?}"),
         };
         self.next(text).await
     }
@@ -294,7 +296,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_field_is_found_by_its_whole_name() {
+    fn a_field_is_matched_by_its_exact_name() {
         let info = "# Replication\r\nmaster_repl_offset_old:1\r\nmaster_repl_offset:42\r\n";
         assert_eq!(field(info, "master_repl_offset"), Some("42"));
         assert_eq!(field(info, "master_repl"), None);

@@ -1,16 +1,16 @@
-//! RESP, the protocol of Redis, as far as a load needs it: commands of words, and replies that are no lists.
+//! The subset of RESP, the Redis protocol, that the loads need: commands, and replies other than arrays.
 
 use anyhow::{bail, ensure};
 
-/// A reply begins with a line that is no longer than this.
+/// The maximum length of a reply's first line.
 const LINE_BYTES_MAX: usize = 64 * 1024;
 
 /// Appends a command.
-pub fn command(out: &mut Vec<u8>, words: &[&[u8]]) {
-    length(out, b'*', words.len());
-    for word in words {
-        length(out, b'$', word.len());
-        out.extend_from_slice(word);
+pub fn command(out: &mut Vec<u8>, args: &[&[u8]]) {
+    length(out, b'*', args.len());
+    for arg in args {
+        length(out, b'$', arg.len());
+        out.extend_from_slice(arg);
         out.extend_from_slice(b"\r\n");
     }
 }
@@ -18,22 +18,24 @@ pub fn command(out: &mut Vec<u8>, words: &[&[u8]]) {
 fn length(out: &mut Vec<u8>, kind: u8, length: usize) {
     use std::io::Write;
     out.push(kind);
-    write!(out, "{length}\r\n").expect("memory takes all that is written");
+    write!(out, "{length}\r\n").expect("writing to a Vec cannot fail");
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Reply<'a> {
     Line(&'a [u8]),
     Number(i64),
-    /// `None`: there is none.
+    /// A bulk string, or `None` for nil.
     Value(Option<&'a [u8]>),
 }
 
-/// The first reply in these bytes, and how many of them it takes. `None`: it is not complete yet. What Redis says to be an error
-/// is one.
+/// Parses the first reply, and returns it with its length in bytes, or `None` if it is incomplete. An error reply is returned as `Err`.
 pub fn reply(bytes: &[u8]) -> anyhow::Result<Option<(Reply<'_>, usize)>> {
     let Some(end) = bytes.windows(2).position(|two| two == b"\r\n") else {
-        ensure!(bytes.len() <= LINE_BYTES_MAX, "a reply without an end");
+        ensure!(
+            bytes.len() <= LINE_BYTES_MAX,
+            "the first line of a reply is too long"
+        );
         return Ok(None);
     };
     let (kind, line, next) = match bytes[..end].split_first() {
@@ -59,7 +61,10 @@ fn value(bytes: &[u8], from: usize, length: usize) -> anyhow::Result<Option<(Rep
         return Ok(None);
     }
     let (value, end) = rest.split_at(length);
-    ensure!(end.starts_with(b"\r\n"), "a value is longer than it says");
+    ensure!(
+        end.starts_with(b"\r\n"),
+        "a bulk string is longer than its declared length"
+    );
     Ok(Some((Reply::Value(Some(value)), from + length + 2)))
 }
 
@@ -72,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_says_the_length_of_each_word() {
+    fn each_argument_is_prefixed_with_its_length() {
         let mut out = Vec::new();
         command(&mut out, &[b"SET", b"a\r\nb", b""]);
         assert_eq!(out, b"*3\r\n$3\r\nSET\r\n$4\r\na\r\nb\r\n$0\r\n\r\n");
@@ -101,9 +106,9 @@ mod tests {
     }
 
     #[test]
-    fn errors_and_what_is_no_reply_are_told() {
-        let told = reply(b"-READONLY no writes\r\n").unwrap_err();
-        assert_eq!(told.to_string(), "READONLY no writes");
+    fn error_replies_and_malformed_input_are_errors() {
+        let error = reply(b"-READONLY no writes\r\n").unwrap_err();
+        assert_eq!(error.to_string(), "READONLY no writes");
         for wrong in [&b"\r\n"[..], b"$x\r\n", b"$-7\r\n", b"$1\r\nabc", b"?\r\n"] {
             assert!(reply(wrong).is_err(), "{wrong:?}");
         }

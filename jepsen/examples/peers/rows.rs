@@ -1,5 +1,7 @@
-//! The rows of the table: who stands beside whom, and which figures tell something there. Medians over the rounds; a ratio is made in
-//! each round, of figures that were measured within a minute or two, and then the median of the ratios is taken.
+//! The rows of the result table: which subjects are compared, and by which figures.
+//!
+//! A figure is the median over the rounds. A ratio is computed within each round, from figures measured a minute or two apart, and the
+//! median of these ratios is reported.
 
 use crate::etcd_loads::Load;
 use crate::load::Measured;
@@ -7,13 +9,13 @@ use crate::subjects::*;
 use serde::Serialize;
 use std::fmt::Write;
 
-/// All systems here keep as many.
+/// The number of replicas in every system.
 const COPIES: f64 = 3.0;
 
 pub struct Row {
     pub number: u8,
     title: &'static str,
-    /// The first one is what the others are compared with.
+    /// The labelled subjects. The first is the reference for the ratios.
     pub lines: &'static [(&'static str, Subject)],
     figures: &'static [Figure],
 }
@@ -26,7 +28,7 @@ const SPEED: &[Figure] = &[
     Figure::ClientCpu,
 ];
 
-/// Of a load that leaves the servers time.
+/// The figures of a load that does not saturate the servers.
 const COST: &[Figure] = &[
     Figure::PerSecond,
     Figure::P50,
@@ -207,14 +209,14 @@ enum Figure {
     OnDisk,
     DiskRate,
     ValueRate,
-    /// Of one processor.
+    /// Server CPU usage as a percentage of one core.
     ServerShare,
     Memory,
     Took,
 }
 
 impl Figure {
-    /// For people, and for programs.
+    /// Returns the table heading and the JSON name.
     fn names(self) -> (&'static str, &'static str) {
         match self {
             Figure::PerSecond => ("per second", "per_second"),
@@ -255,9 +257,9 @@ impl Figure {
     }
 }
 
-/// A row with what was measured, one for each round.
+/// A row with the results of all rounds.
 #[derive(Serialize)]
-pub struct Filled {
+pub struct RowResult {
     row: u8,
     title: &'static str,
     lines: Vec<Line>,
@@ -281,8 +283,8 @@ struct Cell {
 }
 
 impl Row {
-    /// `found`: what the rounds measured of a subject.
-    pub fn fill<'a>(&self, found: impl Fn(Subject) -> &'a [Measured]) -> Filled {
+    /// Computes the row's cells. `found` returns a subject's results, one per round.
+    pub fn fill<'a>(&self, found: impl Fn(Subject) -> &'a [Measured]) -> RowResult {
         let first = found(self.lines[0].1);
         let line = |(at, line): (usize, &(&'static str, Subject))| {
             let (name, subject) = *line;
@@ -296,7 +298,7 @@ impl Row {
                 cells: cells.collect(),
             }
         };
-        Filled {
+        RowResult {
             row: self.number,
             title: self.title,
             lines: self.lines.iter().enumerate().map(line).collect(),
@@ -316,7 +318,7 @@ fn cell(figure: Figure, measured: &[Measured], ratio: Option<f64>) -> Cell {
     }
 }
 
-/// Round by round.
+/// Returns the median of the per-round ratios.
 fn ratio(figure: Figure, first: &[Measured], own: &[Measured]) -> Option<f64> {
     let rounds = first.iter().zip(own);
     let ratios = rounds.filter_map(|(first, own)| {
@@ -326,7 +328,7 @@ fn ratio(figure: Figure, first: &[Measured], own: &[Measured]) -> Option<f64> {
     median(ratios)
 }
 
-/// Of an even number the mean of the two in the middle.
+/// Returns the median. For an even count it is the mean of the two middle values.
 pub fn median(values: impl Iterator<Item = f64>) -> Option<f64> {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);
@@ -337,8 +339,8 @@ pub fn median(values: impl Iterator<Item = f64>) -> Option<f64> {
     }
 }
 
-/// One table of all rows.
-pub fn table(rows: &[Filled]) -> String {
+/// Formats all rows as one table.
+pub fn table(rows: &[RowResult]) -> String {
     let mut text = String::new();
     for row in rows {
         let title = format!("{}. {}", row.row, row.title);
@@ -351,7 +353,7 @@ pub fn table(rows: &[Filled]) -> String {
         for line in &row.lines {
             let _ = write!(text, "   {:<31}", line.name);
             for cell in &line.cells {
-                let _ = write!(text, " {:>16}", shown(cell));
+                let _ = write!(text, " {:>16}", format_cell(cell));
             }
             text.push('\n');
         }
@@ -361,7 +363,7 @@ pub fn table(rows: &[Filled]) -> String {
     text
 }
 
-fn shown(cell: &Cell) -> String {
+fn format_cell(cell: &Cell) -> String {
     let median = cell.median.map_or("-".to_string(), three_digits);
     match cell.ratio {
         Some(ratio) => format!("{median} ({})", three_digits(ratio)),
@@ -369,7 +371,7 @@ fn shown(cell: &Cell) -> String {
     }
 }
 
-/// At least three that tell something.
+/// Formats a value with at least three significant digits, or three decimals if it is below one.
 fn three_digits(value: f64) -> String {
     match value.abs() {
         size if size >= 99.95 => format!("{value:.0}"),
@@ -392,15 +394,15 @@ mod tests {
     }
 
     #[test]
-    fn the_middle_of_few_values_is_their_median() {
+    fn median_of_odd_even_and_empty_input() {
         assert_eq!(median([5.0, 1.0, 3.0].into_iter()), Some(3.0));
         assert_eq!(median([4.0, 1.0].into_iter()), Some(2.5));
         assert_eq!(median([].into_iter()), None);
     }
 
-    /// The whole machine was half as fast in the second round: the ratio does not notice.
+    /// The machine is half as fast in the second round, which does not affect the ratio.
     #[test]
-    fn ratios_are_made_within_a_round() {
+    fn ratios_are_computed_within_a_round() {
         let ours = [100.0, 50.0, 90.0].map(measured);
         let theirs = [200.0, 100.0, 200.0].map(measured);
         let row = &ROWS[1];
@@ -421,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_of_all_copies_and_bytes_of_one() {
+    fn disk_rate_covers_all_replicas_and_disk_bytes_cover_one() {
         let measured = measured(2.0);
         assert_eq!(Figure::DiskRate.of(&measured), Some(12.0));
         assert_eq!(Figure::OnDisk.of(&measured), Some(2e6));
@@ -440,7 +442,7 @@ mod tests {
 
     #[test]
     fn small_and_large_figures_have_three_digits() {
-        let shown = [12_345.6, 99.96, 12.34, 1.0, 0.1234].map(three_digits);
-        assert_eq!(shown, ["12346", "100", "12.3", "1.00", "0.123"]);
+        let texts = [12_345.6, 99.96, 12.34, 1.0, 0.1234].map(three_digits);
+        assert_eq!(texts, ["12346", "100", "12.3", "1.00", "0.123"]);
     }
 }

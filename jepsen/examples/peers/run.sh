@@ -1,7 +1,7 @@
-#!/usr/bin/env bash
-# Measures Understudy beside Redis and etcd on this machine; `make bench-peers` calls this.
-#   bash jepsen/examples/peers/run.sh [FLAGS of the program, as --rows 1,4 --json, or at-rest, or growth]
-# Redis and etcd come from PATH, else from the packages of Debian or Ubuntu, whose services are not left running. Everything is
+# Compares Understudy with Redis and etcd on this machine. `make bench-peers` calls this script.
+#   bash jepsen/examples/peers/run.sh [FLAGS of the program, such as --rows 1,4 --json, or at-rest, or growth]
+# Redis and etcd are taken from PATH, or else installed from Debian or Ubuntu packages, whose services are then disabled. Everything is
+# built in release mode. The data directories are below the target directory, so that they are on a disk.
 # built as a release, and the data lie beside it, so that they are on a disk.
 set -euo pipefail
 
@@ -31,7 +31,7 @@ install_packages() {
     stop_services "${missing[@]}"
 }
 
-# Older releases have the server of etcd in the package etcd.
+# Older distributions ship the etcd server in the package etcd.
 missing_packages() {
     local missing=() known
     have redis-server || missing+=(redis-server)
@@ -42,8 +42,8 @@ missing_packages() {
     echo "${missing[*]}"
 }
 
-# Packages bring a service each, which would run beside what is measured, now and after every start of the machine.
-stop_services() { # PACKAGES, which were not there before
+# Each package enables a service, which would compete with the benchmark and would start again at every boot.
+stop_services() { # PACKAGES that were just installed
     [[ -d /run/systemd/system ]] || return 0
     local package
     for package in "$@"; do
@@ -51,9 +51,9 @@ stop_services() { # PACKAGES, which were not there before
     done
 }
 
-# That one measures Understudy alone.
+# `growth` measures only Understudy.
 [[ ${1:-} == growth ]] || install_packages
-# Together, so that what both need is compiled once.
+# One cargo call builds both programs, so that shared dependencies are compiled once.
 build=(--package understudy-jepsen --example peers)
 [[ " $*" == *" --binary"* ]] || build+=(--package understudy-node --bin understudy)
 cargo build --release --locked "${build[@]}"

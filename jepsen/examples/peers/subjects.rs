@@ -1,102 +1,102 @@
-//! Everything that is measured, and the order in which a round does that.
+//! The subjects, which are the individual measurements, and their order within a round.
 
 use crate::etcd_loads::Load;
 use crate::{etcd_clients as etcd, redis, understudy};
 
-/// Who is asked what, and by how many clients at a time.
+/// One measurement: a system, an operation and a number of clients.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Subject {
     Understudy {
         clients: usize,
         in_flight: usize,
-        what: understudy::What,
+        op: understudy::Op,
     },
-    /// Puts of larger values, by as many clients, into a new cluster.
+    /// Puts of large values by `CLIENTS` clients into a new cluster.
     UnderstudyLarge {
         value_kib: usize,
     },
     Redis {
         clients: usize,
-        what: redis::What,
+        op: redis::Op,
     },
-    /// One connection with so many on the way.
+    /// Pipelined writes on one connection.
     RedisPipeline {
         in_flight: usize,
     },
     Etcd {
         clients: usize,
-        what: etcd::What,
+        op: etcd::Op,
     },
-    /// By etcd's protocol, with the same clients.
-    Spoken(Server, Load),
-    /// Puts of Understudy's own client into the namespace of etcd's clients.
+    /// A load over the etcd API, with the same clients for both systems.
+    EtcdApi(Server, Load),
+    /// Puts by Understudy's own client into the namespace that backs the etcd API.
     Native,
     Echo,
-    /// With syncs, without any server.
+    /// Sequential writes and syncs to a file, without a server.
     Writer {
         value_kib: usize,
     },
 }
 
-/// Who answers etcd's protocol.
+/// The system that serves the etcd API.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Server {
     Understudy,
     Etcd,
 }
 
-/// Of a row that does not say otherwise, each with one request on the way.
+/// The default number of clients. Each has one request in flight.
 pub const CLIENTS: usize = 64;
 
-const fn understudy(clients: usize, in_flight: usize, what: understudy::What) -> Subject {
+const fn understudy(clients: usize, in_flight: usize, op: understudy::Op) -> Subject {
     Subject::Understudy {
         clients,
         in_flight,
-        what,
+        op,
     }
 }
 
-const fn redis(clients: usize, what: redis::What) -> Subject {
-    Subject::Redis { clients, what }
+const fn redis(clients: usize, op: redis::Op) -> Subject {
+    Subject::Redis { clients, op }
 }
 
-const fn etcd(clients: usize, what: etcd::What) -> Subject {
-    Subject::Etcd { clients, what }
+const fn etcd(clients: usize, op: etcd::Op) -> Subject {
+    Subject::Etcd { clients, op }
 }
 
 pub const fn ours(load: Load) -> Subject {
-    Subject::Spoken(Server::Understudy, load)
+    Subject::EtcdApi(Server::Understudy, load)
 }
 
 pub const fn theirs(load: Load) -> Subject {
-    Subject::Spoken(Server::Etcd, load)
+    Subject::EtcdApi(Server::Etcd, load)
 }
 
-pub const PUTS: Load = Load::Calls(etcd::What::Put);
-pub const GETS: Load = Load::Calls(etcd::What::Get);
+pub const PUTS: Load = Load::Calls(etcd::Op::Put);
+pub const GETS: Load = Load::Calls(etcd::Op::Get);
 
-pub const LAZY: Subject = understudy(CLIENTS, 1, understudy::What::Put);
-pub const LAZY_OF_FEW: Subject = understudy(4, CLIENTS / 4, understudy::What::Put);
-pub const LAZY_ALONE: Subject = understudy(1, 1, understudy::What::Put);
-pub const IN_SYNC: Subject = understudy(CLIENTS, 1, understudy::What::PutEverywhere);
-pub const IN_SYNC_ALONE: Subject = understudy(1, 1, understudy::What::PutEverywhere);
-pub const TRANSACTION: Subject = understudy(CLIENTS, 1, understudy::What::Transaction);
-pub const READ: Subject = understudy(CLIENTS, 1, understudy::What::Get);
+pub const LAZY: Subject = understudy(CLIENTS, 1, understudy::Op::Put);
+pub const LAZY_OF_FEW: Subject = understudy(4, CLIENTS / 4, understudy::Op::Put);
+pub const LAZY_ALONE: Subject = understudy(1, 1, understudy::Op::Put);
+pub const IN_SYNC: Subject = understudy(CLIENTS, 1, understudy::Op::PutEverywhere);
+pub const IN_SYNC_ALONE: Subject = understudy(1, 1, understudy::Op::PutEverywhere);
+pub const TRANSACTION: Subject = understudy(CLIENTS, 1, understudy::Op::Transaction);
+pub const READ: Subject = understudy(CLIENTS, 1, understudy::Op::Get);
 pub const LAZY_16: Subject = Subject::UnderstudyLarge { value_kib: 16 };
 pub const LAZY_256: Subject = Subject::UnderstudyLarge { value_kib: 256 };
-pub const REDIS_SET: Subject = redis(CLIENTS, redis::What::Set);
-pub const REDIS_ALONE: Subject = redis(1, redis::What::Set);
-pub const REDIS_WAIT: Subject = redis(CLIENTS, redis::What::SetEverywhere);
-pub const REDIS_GET: Subject = redis(CLIENTS, redis::What::Get);
+pub const REDIS_SET: Subject = redis(CLIENTS, redis::Op::Set);
+pub const REDIS_ALONE: Subject = redis(1, redis::Op::Set);
+pub const REDIS_WAIT: Subject = redis(CLIENTS, redis::Op::SetEverywhere);
+pub const REDIS_GET: Subject = redis(CLIENTS, redis::Op::Get);
 pub const REDIS_PIPELINE: Subject = Subject::RedisPipeline { in_flight: CLIENTS };
-pub const ETCD_PUT: Subject = etcd(CLIENTS, etcd::What::Put);
-pub const ETCD_ALONE: Subject = etcd(1, etcd::What::Put);
-pub const ETCD_GET: Subject = etcd(CLIENTS, etcd::What::Get);
+pub const ETCD_PUT: Subject = etcd(CLIENTS, etcd::Op::Put);
+pub const ETCD_ALONE: Subject = etcd(1, etcd::Op::Put);
+pub const ETCD_GET: Subject = etcd(CLIENTS, etcd::Op::Get);
 pub const WRITER_16: Subject = Subject::Writer { value_kib: 16 };
 pub const WRITER_256: Subject = Subject::Writer { value_kib: 256 };
 
-/// Those that are compared stand near each other, and a system is started as rarely as that allows. `LAZY` comes right after a
-/// start, so that its bytes are those before anything is compacted.
+/// The order of measurement. Compared subjects are close together, with as few system starts as that allows. `LAZY` comes directly after a
+/// start, so that its byte counts exclude compaction.
 pub const ORDER: [Subject; 35] = [
     ETCD_PUT,
     REDIS_SET,

@@ -1,35 +1,48 @@
-//! Understudy, three managers and three nodes with the settings that they have by default, asked through its Rust client.
+//! Starts an Understudy cluster of three managers and three nodes with default settings, and calls it through the Rust client.
 
 use crate::etcd_clients::Members;
 use crate::load::Caller;
-use crate::servers::{START_LIMIT, Servers, free_ports, metric, metrics};
-use crate::used::Used;
+use crate::servers::{DIR_PREFIX, START_TIMEOUT, poll};
+use crate::usage::Usage;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
+use rustix::process::Signal;
+use std::cell::RefCell;
 use std::path::Path;
 use std::time::Duration;
+use tempfile::TempDir;
 use understudy_client::v1::{NamespacePolicy, namespace_policy};
 use understudy_client::{Client, Cluster, Level, Namespace, Settings};
-use understudy_jepsen::live::understudy::command_line::Founders;
+use understudy_tools::local_cluster::{LocalCluster, Member, Shape};
+use understudy_tools::measure::{metrics::scrape, temp_dir};
 
-const MANAGERS: usize = 3;
+const MANAGERS: u16 = 3;
 pub const NODES: usize = 3;
-/// Where a node answers for its metrics, counted from its public port.
-const ADMIN: u16 = 2;
-/// Until thousands of new shards, or millions of objects, have all copies.
-pub const PATIENCE: Duration = Duration::from_secs(600);
-/// Of one question to the managers: in between it is seen whether their processes still run.
-const QUESTION_LIMIT: Duration = Duration::from_secs(5);
-/// A load waits this long for one answer.
+/// The time allowed for thousands of new shards or millions of objects to be fully replicated.
+pub const TIMEOUT: Duration = Duration::from_secs(600);
+/// The deadline of a request to the managers. It is short, so that a crashed process is noticed between retries.
+const ADMIN_DEADLINE: Duration = Duration::from_secs(5);
+/// The deadline of a request in a load.
 const DEADLINE: Duration = Duration::from_secs(20);
 const OPS_PER_TRANSACTION: usize = 5;
 
+/// A running cluster. Dropping this value kills the processes and then removes their directory.
 pub struct Understudy {
-    servers: Servers,
-    /// Public ones: of the nodes, then of the managers.
-    ports: Vec<u16>,
-    /// For questions about the cluster.
-    asks: Client,
+    processes: RefCell<LocalCluster>,
+    dir: TempDir,
+    /// The endpoints of the nodes, followed by those of the managers.
+    endpoints: Vec<String>,
+    /// The client for requests to the managers.
+    admin: Client,
+}
+
+impl Drop for Understudy {
+    fn drop(&mut self) {
+        // `LocalCluster` would not wait for the processes, which could then still write to the directory.
+        for name in self.members("", |member| Some(member.name.clone())) {
+            let _ = self.kill(&name);
+        }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -39,7 +52,7 @@ pub enum Mode {
 }
 
 impl Mode {
-    /// Of a namespace of this mode.
+    /// Returns the name of the namespace that uses this mode.
     pub fn name(self) -> &'static str {
         match self {
             Mode::Lazy => "lazy",
@@ -49,57 +62,102 @@ impl Mode {
 }
 
 impl Understudy {
-    pub async fn start(program: &Path, inside: &Path) -> anyhow::Result<Understudy> {
-        let mut servers = Servers::new(inside)?;
-        let ports = free_ports(MANAGERS + NODES, 3)?;
-        let (managers, nodes) = ports.split_at(MANAGERS);
-        let internal = |port: &u16| format!("127.0.0.1:{}", port + 1);
-        let all = Founders(managers.iter().map(internal).collect());
-        for (id, port) in (1..).zip(managers) {
-            let name = format!("manager-{id}");
-            start(&mut servers, program, &name, *port, all.manager(id)).await?;
-        }
-        for (number, port) in (1..).zip(nodes) {
-            let name = node_name(number);
-            start(&mut servers, program, &name, *port, all.node(number)).await?;
-        }
-        let ports = [nodes, managers].concat();
+    pub async fn start(program: &Path, parent: &Path) -> anyhow::Result<Understudy> {
+        let dir = temp_dir(DIR_PREFIX, Some(parent))?;
+        let mut shape = Shape::new(MANAGERS, NODES as u16, dir.path());
+        (shape.port_base, shape.executable) = (0, Some(program.to_path_buf()));
+        let processes = LocalCluster::start(&shape)?;
+        let mut endpoints = processes.endpoints();
+        endpoints.rotate_left(MANAGERS.into());
         let settings = Settings {
-            deadline: QUESTION_LIMIT,
+            deadline: ADMIN_DEADLINE,
             ..Settings::default()
         };
-        let asks = Client::connect_with(endpoints(&ports), settings).await?;
         let cluster = Understudy {
-            servers,
-            ports,
-            asks,
+            admin: Client::connect_with(&endpoints, settings).await?,
+            processes: RefCell::new(processes),
+            dir,
+            endpoints,
         };
         cluster
-            .servers
-            .until(START_LIMIT, || cluster.has_nodes())
+            .wait_until(START_TIMEOUT, || cluster.check_nodes_up())
             .await?;
         Ok(cluster)
     }
 
-    pub fn servers(&self) -> &Servers {
-        &self.servers
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
     }
 
     pub fn cluster(&self) -> Cluster {
-        self.asks.cluster()
+        self.admin.cluster()
     }
 
-    /// Of the node that has this name.
+    /// Collects a property of the processes whose names start with `prefix`.
+    fn members<T>(&self, prefix: &str, get: impl Fn(&Member) -> Option<T>) -> Vec<T> {
+        let processes = self.processes.borrow();
+        let members = processes.members().iter();
+        members
+            .filter(|member| member.name.starts_with(prefix))
+            .filter_map(get)
+            .collect()
+    }
+
+    /// Returns the ids of the running processes of one role, "node" or "manager".
+    pub fn pids_of(&self, role: &str) -> Vec<u32> {
+        self.members(role, Member::pid)
+    }
+
+    /// Returns the ids of all running processes, nodes first.
+    pub fn pids(&self) -> Vec<u32> {
+        [self.pids_of("node"), self.pids_of("manager")].concat()
+    }
+
+    /// Returns the nodes' admin ports.
+    pub fn admin_ports(&self) -> Vec<u16> {
+        self.members("node", |node| Some(node.ports.admin))
+    }
+
     pub fn admin_port(&self, name: &str) -> anyhow::Result<u16> {
-        let mut nodes = (1..).zip(&self.ports[..NODES]);
-        let found = nodes.find(|(number, _)| node_name(*number) == name);
-        let (_, port) = found.with_context(|| format!("there is no {name}"))?;
-        Ok(port + ADMIN)
+        let port = self.members(name, |member| Some(member.ports.admin)).pop();
+        port.with_context(|| format!("there is no {name}"))
     }
 
-    /// Makes the namespace, if it is not there yet, and waits until each shard has all copies. 0 shards: as many as the servers
-    /// make by default.
-    pub async fn make(&self, name: &str, mode: Mode, shards: u32) -> anyhow::Result<()> {
+    /// Sends SIGKILL to a process, and blocks until it has exited.
+    pub fn kill(&self, name: &str) -> anyhow::Result<()> {
+        let mut processes = self.processes.borrow_mut();
+        ensure!(
+            processes.member(name).and_then(Member::pid).is_some(),
+            "{name} is not running"
+        );
+        processes.signal(name, Signal::KILL)?;
+        while !processes.ended().iter().any(|(ended, _)| ended == name) {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        Ok(())
+    }
+
+    pub fn restart(&self, name: &str) -> anyhow::Result<()> {
+        Ok(self.processes.borrow_mut().restart(name)?)
+    }
+
+    /// Calls [`poll`] for this cluster.
+    pub async fn wait_until<T>(
+        &self,
+        timeout: Duration,
+        check: impl AsyncFnMut() -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        let exited = || self.processes.borrow_mut().ended().pop();
+        poll(self.dir(), timeout, exited, check).await
+    }
+
+    /// Creates the namespace unless it exists, and waits until every shard has all its replicas. A `shards` of 0 selects the default.
+    pub async fn create_namespace(
+        &self,
+        name: &str,
+        mode: Mode,
+        shards: u32,
+    ) -> anyhow::Result<()> {
         let policy = NamespacePolicy {
             mode: match mode {
                 Mode::Lazy => namespace_policy::Mode::Lazy.into(),
@@ -109,37 +167,37 @@ impl Understudy {
             shards,
             ..NamespacePolicy::default()
         };
-        let make = || async {
-            let cluster = self.asks.cluster();
-            let made = cluster.create_namespace(name, policy.clone(), true).await;
-            made.with_context(|| format!("the namespace {name}"))
+        let create = || async {
+            let cluster = self.cluster();
+            let created = cluster.create_namespace(name, policy.clone(), true).await;
+            created.with_context(|| format!("cannot create namespace {name}"))
         };
-        self.servers.until(PATIENCE, make).await?;
-        self.servers.until(PATIENCE, || self.is_whole()).await
+        self.wait_until(TIMEOUT, create).await?;
+        self.wait_until(TIMEOUT, || self.check_healthy()).await
     }
 
-    /// As a person does it; then its nodes are the members that etcd's clients ask.
+    /// Runs `understudy etcd enable` as an operator would, and returns the nodes as etcd members.
     pub async fn enable_etcd(&self, program: &Path) -> anyhow::Result<Members> {
-        let endpoints: Vec<String> = endpoints(&self.ports).collect();
         let mut command = tokio::process::Command::new(program);
-        command.args(["etcd", "enable", "--endpoints", &endpoints.join(",")]);
+        command.args(["etcd", "enable", "--endpoints", &self.endpoints.join(",")]);
         let ended = command.kill_on_drop(true).output().await?;
-        let said = String::from_utf8_lossy(&ended.stderr);
-        ensure!(ended.status.success(), "etcd enable: {}", said.trim());
-        self.servers.until(PATIENCE, || self.is_whole()).await?;
-        let members = || Members::ask(&self.ports[..NODES]);
-        self.servers.until(START_LIMIT, members).await
+        let stderr = String::from_utf8_lossy(&ended.stderr);
+        ensure!(ended.status.success(), "etcd enable: {}", stderr.trim());
+        self.wait_until(TIMEOUT, || self.check_healthy()).await?;
+        let ports = self.members("node", |node| Some(node.ports.public));
+        self.wait_until(START_TIMEOUT, || Members::discover(&ports))
+            .await
     }
 
-    async fn has_nodes(&self) -> anyhow::Result<()> {
-        let status = self.asks.cluster().status().await?;
+    async fn check_nodes_up(&self) -> anyhow::Result<()> {
+        let status = self.admin.cluster().status().await?;
         let up = status.nodes_up as usize;
         ensure!(up == NODES, "{up} of {NODES} nodes are up");
         Ok(())
     }
 
-    pub async fn is_whole(&self) -> anyhow::Result<()> {
-        let status = self.asks.cluster().status().await?;
+    pub async fn check_healthy(&self) -> anyhow::Result<()> {
+        let status = self.admin.cluster().status().await?;
         let (without_primary, short) =
             (status.shards_without_primary, status.shards_short_of_copies);
         ensure!(
@@ -151,105 +209,93 @@ impl Understudy {
     }
 
     pub async fn client(&self, settings: Settings) -> anyhow::Result<Client> {
-        Ok(Client::connect_with(endpoints(&self.ports), settings).await?)
+        Ok(Client::connect_with(&self.endpoints, settings).await?)
     }
 
-    /// So many clients, each with connections of its own and so many requests on the way.
+    /// Connects `clients` clients, each with its own connections, and returns `in_flight` callers for each.
     pub async fn callers(
         &self,
         clients: usize,
         in_flight: usize,
         namespace: &str,
-        what: What,
+        op: Op,
     ) -> anyhow::Result<Vec<UnderstudyCaller>> {
         let mut callers = Vec::new();
         for _ in 0..clients {
             let client = self.client(Settings::default()).await?;
             callers.extend((0..in_flight).map(|_| UnderstudyCaller {
                 namespace: client.namespace(namespace),
-                what,
+                op,
             }));
         }
         Ok(callers)
     }
 
-    /// What the nodes say that they sent to other copies and put into their stores, for each copy.
-    pub async fn used(&self) -> anyhow::Result<Used> {
-        let (mut sent, mut stored) = (0.0, 0.0);
-        for port in &self.ports[..NODES] {
-            let text = metrics(port + ADMIN).await?;
-            sent += metric(&text, "understudy_sent_record_bytes_total")?;
-            stored += metric(&text, "understudy_store_bytes_total")?;
-        }
-        Ok(Used {
+    /// Returns the usage so far, with the bytes per replica that the nodes report as sent and as stored.
+    pub async fn usage(&self) -> anyhow::Result<Usage> {
+        let names = [
+            "understudy_sent_record_bytes_total",
+            "understudy_store_bytes_total",
+        ];
+        let [sent, stored] = scrape(&self.admin_ports(), names).await?;
+        Ok(Usage {
             sent_bytes: Some(sent / (NODES - 1) as f64),
             stored_bytes: Some(stored / NODES as f64),
-            ..self.servers.used()?
+            ..Usage::by(&self.pids())?
         })
     }
 }
 
-/// Of its process, its folder, and in the cluster. From 1.
+/// Returns the name of a node, its process and its directory. Numbers start at 1.
 pub fn node_name(number: usize) -> String {
     format!("node-{number}")
 }
 
-/// Its three ports are neighbours.
-async fn start(
-    servers: &mut Servers,
-    program: &Path,
-    name: &str,
-    port: u16,
-    mut arguments: Vec<String>,
-) -> anyhow::Result<()> {
-    let folder = servers.folder_of(name)?;
-    arguments.push(format!("--port-base={port}"));
-    arguments.push(format!("--data-dir={}", folder.display()));
-    servers.start(name, program, arguments).await
-}
-
-fn endpoints(ports: &[u16]) -> impl Iterator<Item = String> {
-    ports.iter().map(|port| format!("http://127.0.0.1:{port}"))
-}
-
-/// What a caller asks.
+/// The operation that a caller repeats.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum What {
+pub enum Op {
     Put,
-    /// Acknowledged only when all copies have it on their disks.
+    /// A put that is acknowledged only when all replicas have it on disk.
     PutEverywhere,
-    /// Puts of objects in one shard.
+    /// Several puts to one shard in one transaction.
     Transaction,
-    /// At the primary.
+    /// A read at the primary.
     Get,
 }
 
 pub struct UnderstudyCaller {
     namespace: Namespace,
-    what: What,
+    op: Op,
 }
 
 impl Caller for UnderstudyCaller {
     async fn call(&mut self, key: &Bytes, value: &Bytes) -> anyhow::Result<()> {
         let namespace = &self.namespace;
-        if self.what == What::Get {
+        if self.op == Op::Get {
             let found = namespace.get(key.clone()).deadline(DEADLINE).send().await?;
             let found = found.as_ref().and_then(|object| object.value());
             let found = found.map(Bytes::len);
-            ensure!(found == Some(value.len()), "a get finds {found:?} bytes");
+            ensure!(
+                found == Some(value.len()),
+                "a get returned a value of unexpected size: {found:?}"
+            );
             return Ok(());
         }
-        let write = match self.what {
-            What::Transaction => transaction(namespace, key, value),
+        let write = match self.op {
+            Op::Transaction => transaction(namespace, key, value),
             _ => namespace.put(key.clone(), value.clone()),
         };
         let written = write.deadline(DEADLINE).send().await?;
-        ensure!(written.applied(), "a put comes to {:?}", written.outcome);
-        if self.what == What::PutEverywhere {
+        ensure!(
+            written.applied(),
+            "a put was not applied: {:?}",
+            written.outcome
+        );
+        if self.op == Op::PutEverywhere {
             let others = written.copies_durable as usize;
             ensure!(
                 written.level == Level::InSync && others == NODES - 1,
-                "a put is acknowledged with {others} more copies at level {:?}",
+                "a put was acknowledged with only {others} secondaries at level {:?}",
                 written.level
             );
         }
@@ -257,7 +303,7 @@ impl Caller for UnderstudyCaller {
     }
 }
 
-/// What stands in braces chooses the shard.
+/// Builds a transaction whose keys share a tag in braces, which puts them in one shard.
 fn transaction(namespace: &Namespace, key: &Bytes, value: &Bytes) -> understudy_client::Write {
     let key = String::from_utf8_lossy(key);
     (0..OPS_PER_TRANSACTION).fold(namespace.transaction(), |write, number| {

@@ -1,23 +1,24 @@
-//! What it takes until a node that lost its folder has all objects again.
+//! Measures how long a node that lost its data directory needs to get all objects back.
 //!
-//! The measurement begins when the killed node counts as down and others have its primaries. So no change of a primary that is
-//! counted is due to the kill. The primaries choose what they send: records while their logs reach back, else a full copy.
+//! The measurement starts when the killed node is marked down and its shards have new primaries, so no counted primary change is due to the
+//! kill. The primaries choose what to send: records if their logs reach back far enough, otherwise a full copy.
 
-use super::{Found, NAMESPACE, cpu_percent, namespace, server_cpu};
-use crate::load::Span;
-use crate::servers::{START_LIMIT, metric, metrics};
-use crate::understudy::{NODES, PATIENCE, Understudy, node_name};
+use super::{NAMESPACE, Sample, cpu_percent, namespace, server_cpu};
+use crate::load::Timing;
+use crate::servers::START_TIMEOUT;
+use crate::understudy::{NODES, TIMEOUT, Understudy, node_name};
 use anyhow::{Context, ensure};
 use std::time::Instant;
 use tokio::time::timeout;
 use understudy_client::v1::NodeInfo;
 use understudy_jepsen::note;
+use understudy_tools::measure::metrics::scrape;
 
 const CPU_AIM_S: f64 = 13.0;
-/// For other numbers there is no aim.
+/// The CPU target applies only to this number of objects.
 const CPU_AIM_OBJECTS: u64 = 1_000_000;
-/// The ways in which a copy catches up, and their metrics.
-const WAYS: [(&str, &str); 3] = [
+/// The label and the metric of each method by which a replica catches up.
+const METHODS: [(&str, &str); 3] = [
     ("sent as records", "understudy_sent_record_bytes_total"),
     ("sent as deltas", "understudy_sent_delta_bytes_total"),
     (
@@ -29,44 +30,43 @@ const WAYS: [(&str, &str); 3] = [
 pub async fn round(
     understudy: &Understudy,
     objects: u64,
-    span: Span,
-) -> anyhow::Result<Vec<Found>> {
-    let idle = cpu_percent(understudy, span.measured).await?;
-    let (servers, name) = (understudy.servers(), node_name(NODES));
-    servers.kill(&name).await?;
-    let old = servers.until(START_LIMIT, || is_gone(understudy, &name));
+    timing: Timing,
+) -> anyhow::Result<Vec<Sample>> {
+    let idle = cpu_percent(understudy, timing.measured).await?;
+    let name = node_name(NODES);
+    understudy.kill(&name)?;
+    let old = understudy.wait_until(START_TIMEOUT, || check_down(understudy, &name));
     let old = old.await?;
-    std::fs::remove_dir_all(servers.folder().join(&name))?;
-    servers.folder_of(&name)?;
+    std::fs::remove_dir_all(understudy.dir().join(&name))?;
 
     let (epochs_before, sent_before) = (epochs(understudy).await?, sent(understudy).await?);
-    let (began, cpu_before) = (Instant::now(), server_cpu(understudy)?);
-    servers.start_again(&name).await?;
-    let is_back = || has_all(understudy, &old, epochs_before.len());
-    servers.until(PATIENCE, is_back).await?;
-    let (took, cpu) = (began.elapsed(), server_cpu(understudy)? - cpu_before);
+    let (started, cpu_before) = (Instant::now(), server_cpu(understudy)?);
+    understudy.restart(&name)?;
+    let rebuilt = || check_rebuilt(understudy, &old, epochs_before.len());
+    understudy.wait_until(TIMEOUT, rebuilt).await?;
+    let (took, cpu) = (started.elapsed(), server_cpu(understudy)? - cpu_before);
     let changes = changes_since(understudy, &epochs_before).await?;
     let sent = sent(understudy).await?;
 
-    let verified = timeout(PATIENCE, verify(understudy, objects)).await;
-    verified.context("the copies are not compared in time")??;
-    let cpu = Found {
+    let verified = timeout(TIMEOUT, verify(understudy, objects)).await;
+    verified.context("verifying the copies timed out")??;
+    let cpu = Sample {
         aim_max: (objects == CPU_AIM_OBJECTS).then_some(CPU_AIM_S),
-        ..Found::new("CPU meanwhile", cpu, "s")
+        ..Sample::new("CPU meanwhile", cpu, "s")
     };
     let mut found = vec![
-        Found::new("until the node has all copies", took.as_secs_f64(), "s"),
+        Sample::new("until the node has all copies", took.as_secs_f64(), "s"),
         cpu,
-        Found::new("changes of primaries meanwhile", changes as f64, "changes").aim(0.0),
-        Found::new("CPU at rest before", idle, "% of a processor"),
+        Sample::new("changes of primaries meanwhile", changes as f64, "changes").aim(0.0),
+        Sample::new("CPU at rest before", idle, "% of a processor"),
     ];
-    for (((what, _), after), before) in WAYS.into_iter().zip(sent).zip(sent_before) {
-        found.push(Found::new(what, (after - before) / 1e6, "MB"));
+    for (((what, _), after), before) in METHODS.into_iter().zip(sent).zip(sent_before) {
+        found.push(Sample::new(what, (after - before) / 1e6, "MB"));
     }
     Ok(found)
 }
 
-async fn is_gone(understudy: &Understudy, name: &str) -> anyhow::Result<NodeInfo> {
+async fn check_down(understudy: &Understudy, name: &str) -> anyhow::Result<NodeInfo> {
     let node = node(understudy, name).await?;
     ensure!(node.state == "down", "the killed {name} is {}", node.state);
     let status = understudy.cluster().status().await?;
@@ -75,28 +75,32 @@ async fn is_gone(understudy: &Understudy, name: &str) -> anyhow::Result<NodeInfo
     Ok(node)
 }
 
-async fn has_all(understudy: &Understudy, old: &NodeInfo, shards: usize) -> anyhow::Result<()> {
+async fn check_rebuilt(
+    understudy: &Understudy,
+    old: &NodeInfo,
+    shards: usize,
+) -> anyhow::Result<()> {
     let name = &old.name;
     let node = node(understudy, name).await?;
     ensure!(node.store_id != old.store_id, "{name} has no new store");
     let copies = (node.primaries + node.secondaries) as usize;
     ensure!(copies == shards, "{name} has {copies} of {shards} copies");
-    understudy.is_whole().await
+    understudy.check_healthy().await
 }
 
 async fn node(understudy: &Understudy, name: &str) -> anyhow::Result<NodeInfo> {
     let nodes = understudy.cluster().nodes().await?.nodes;
     let found = nodes.into_iter().find(|node| node.name == name);
-    found.with_context(|| format!("the managers know no {name}"))
+    found.with_context(|| format!("the managers do not know {name}"))
 }
 
-/// Of each shard, by its index.
+/// Returns each shard's epoch, in shard order.
 async fn epochs(understudy: &Understudy) -> anyhow::Result<Vec<u64>> {
     let list = understudy.cluster().shards(Some(NAMESPACE)).await?;
     Ok(list.shards.iter().map(|shard| shard.epoch).collect())
 }
 
-/// Counted by the epochs, for the managers' list of failovers may have holes. That list tells the reasons.
+/// Counts primary changes by epochs, because the managers' failover history may have gaps. That history only supplies the logged reasons.
 async fn changes_since(understudy: &Understudy, before: &[u64]) -> anyhow::Result<u64> {
     let now: u64 = epochs(understudy).await?.iter().sum();
     let list = understudy.cluster().failovers(Some(NAMESPACE), 0).await?;
@@ -104,7 +108,7 @@ async fn changes_since(understudy: &Understudy, before: &[u64]) -> anyhow::Resul
         let (shard, from, to) = (one.index as usize, one.from, one.to);
         if before.get(shard).is_some_and(|epoch| one.epoch > *epoch) {
             note!(
-                "shard {shard} went from node {from} to {to}: {}",
+                "the primary of shard {shard} moved from node {from} to {to}: {}",
                 one.reason
             );
         }
@@ -112,19 +116,16 @@ async fn changes_since(understudy: &Understudy, before: &[u64]) -> anyhow::Resul
     Ok(now - before.iter().sum::<u64>())
 }
 
-/// By the other nodes, in each way.
-async fn sent(understudy: &Understudy) -> anyhow::Result<[f64; WAYS.len()]> {
-    let mut sent = [0.0; WAYS.len()];
-    for number in 1..NODES {
-        let text = metrics(understudy.admin_port(&node_name(number))?).await?;
-        for (sum, (_, name)) in sent.iter_mut().zip(WAYS) {
-            *sum += metric(&text, name)?;
-        }
-    }
-    Ok(sent)
+/// Returns the bytes that the surviving nodes have sent by each method.
+async fn sent(understudy: &Understudy) -> anyhow::Result<[f64; METHODS.len()]> {
+    scrape(
+        &understudy.admin_ports()[..NODES - 1],
+        METHODS.map(|(_, metric)| metric),
+    )
+    .await
 }
 
-/// Every copy has every object, as its primary has it.
+/// Checks that every replica has every object and matches its primary.
 async fn verify(understudy: &Understudy, objects: u64) -> anyhow::Result<()> {
     let namespace = namespace(understudy).await?;
     let mut found = 0;
@@ -132,10 +133,10 @@ async fn verify(understudy: &Understudy, objects: u64) -> anyhow::Result<()> {
         let verified = namespace.verify(shard).await?;
         ensure!(
             verified.is_whole() && verified.copies.len() == NODES - 1,
-            "the copies of shard {shard} are not whole: {verified:?}"
+            "the copies of shard {shard} are incomplete or differ: {verified:?}"
         );
         found += verified.objects;
     }
-    ensure!(found == objects, "{found} of {objects} objects are there");
+    ensure!(found == objects, "only {found} of {objects} objects exist");
     Ok(())
 }

@@ -1,8 +1,8 @@
-//! `peers growth`: what work costs beside many watches, many objects and large objects. Each case is a file.
+//! `peers growth`: measures how costs grow with many watches, many objects and large objects. Each case has its own file.
 //!
-//! `watches` and `parts` have a new cluster each. `scan`, `copy` and `restart` share one, into which the objects are loaded once.
-//! CPU is that of all six servers together, with what they use at rest. A case checks that its work was done before it tells a
-//! figure. A missed aim is no error.
+//! `watches` and `parts` each start a new cluster. `scan`, `copy` and `restart` share one, into which the objects are loaded once. CPU time
+//! is the total of all six servers, including their idle usage. A case verifies its work before it reports a figure. A missed target
+//! (`aim`) is not an error.
 
 mod copy;
 mod parts;
@@ -10,29 +10,30 @@ mod restart;
 mod scan;
 mod watches;
 
-use crate::load::Span;
+use crate::load::Timing;
 use crate::loaded;
 use crate::rows::median;
-use crate::stage::{Places, VALUE_BYTES};
-use crate::understudy::{Mode, PATIENCE, Understudy};
-use crate::used::cpu;
+use crate::runner::{Paths, VALUE_BYTES};
+use crate::understudy::{Mode, TIMEOUT, Understudy};
 use anyhow::{Context, ensure};
 use clap::ValueEnum;
 use serde::Serialize;
 use std::time::{Duration, Instant};
 use understudy_client::{Namespace, Settings, Write, Written};
 use understudy_jepsen::{note, say};
+use understudy_tools::measure::procfs;
 
-/// Lazy, with three copies and the servers' default number of shards.
+/// A lazy namespace with three replicas and the default number of shards.
 const NAMESPACE: &str = "growth";
-/// Of one call, and of each attempt: a slow answer is to be measured, not asked for again.
+/// The deadline of a call and of each attempt. A slow response should be measured, not retried.
 const DEADLINE: Duration = Duration::from_secs(60);
-/// Of a processor. Twice what six idle servers use on a slow machine, and less than a compaction.
-const CALM_PERCENT: f64 = 50.0;
-const CALM_FOR: Duration = Duration::from_secs(1);
+/// The share of one core below which the cluster counts as idle. It is twice the usage of six idle servers on a slow machine, and less than
+/// a compaction uses.
+const IDLE_PERCENT: f64 = 50.0;
+const IDLE_DURATION: Duration = Duration::from_secs(1);
 
 #[derive(clap::Args, Clone, Debug)]
-pub struct Chosen {
+pub struct Selection {
     /// Only these cases
     #[arg(long, value_delimiter = ',', value_name = "LIST")]
     cases: Vec<Case>,
@@ -41,7 +42,7 @@ pub struct Chosen {
     pub objects: u64,
 }
 
-/// In the order in which they run. `Restart` is the last, for its load makes the logs longer that `Copy` sends.
+/// The cases, in the order in which they run. `Restart` is last, because its load lengthens the logs that `Copy` sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 enum Case {
@@ -57,17 +58,17 @@ enum Case {
     Restart,
 }
 
-/// What one round found.
-struct Found {
+/// One quantity measured in one round.
+struct Sample {
     what: &'static str,
     value: f64,
     unit: &'static str,
     aim_max: Option<f64>,
 }
 
-impl Found {
-    fn new(what: &'static str, value: f64, unit: &'static str) -> Found {
-        Found {
+impl Sample {
+    fn new(what: &'static str, value: f64, unit: &'static str) -> Sample {
+        Sample {
             what,
             value,
             unit,
@@ -75,13 +76,13 @@ impl Found {
         }
     }
 
-    fn aim(mut self, at_most: f64) -> Found {
+    fn aim(mut self, at_most: f64) -> Sample {
         self.aim_max = Some(at_most);
         self
     }
 }
 
-/// What all rounds found.
+/// One quantity over all rounds.
 #[derive(Serialize)]
 pub struct Figure {
     case: Case,
@@ -94,37 +95,37 @@ pub struct Figure {
 }
 
 pub struct Bench {
-    span: Span,
+    timing: Timing,
     rounds: u32,
     figures: Vec<Figure>,
-    /// Lines go out while the work goes on.
-    aloud: bool,
+    /// Whether figures are printed as they are measured.
+    print: bool,
 }
 
 impl Bench {
-    pub fn new(span: Span, rounds: u32, aloud: bool) -> Bench {
+    pub fn new(timing: Timing, rounds: u32, print: bool) -> Bench {
         Bench {
-            span,
+            timing,
             rounds,
             figures: Vec::new(),
-            aloud,
+            print,
         }
     }
 
-    pub async fn run(&mut self, places: &Places, chosen: &Chosen) -> anyhow::Result<()> {
-        let wanted = |case: &Case| chosen.cases.is_empty() || chosen.cases.contains(case);
-        for case in [Case::Watches, Case::Parts].into_iter().filter(wanted) {
-            self.measure(case, &start(places).await?, 0).await?;
+    pub async fn run(&mut self, paths: &Paths, selection: &Selection) -> anyhow::Result<()> {
+        let selected = |case: &Case| selection.cases.is_empty() || selection.cases.contains(case);
+        for case in [Case::Watches, Case::Parts].into_iter().filter(selected) {
+            self.measure(case, &start(paths).await?, 0).await?;
         }
         let with_objects = [Case::Scan, Case::Copy, Case::Restart];
-        if !with_objects.iter().any(wanted) {
+        if !with_objects.iter().any(selected) {
             return Ok(());
         }
-        let (understudy, objects) = (start(places).await?, chosen.objects);
+        let (understudy, objects) = (start(paths).await?, selection.objects);
         note!("loading {objects} objects of {VALUE_BYTES} B");
         let loading = loaded::load(&understudy, NAMESPACE, objects);
         loading.await.context("loading the objects")?;
-        for case in with_objects.into_iter().filter(wanted) {
+        for case in with_objects.into_iter().filter(selected) {
             self.measure(case, &understudy, objects).await?;
         }
         Ok(())
@@ -144,11 +145,11 @@ impl Bench {
         let mut rounds = Vec::new();
         for round in 1..=self.rounds {
             note!("round {round}: {name}");
-            let found = self.round(case, understudy, objects).await;
-            rounds.push(found.with_context(|| format!("{name}, round {round}"))?);
+            let samples = self.round(case, understudy, objects).await;
+            rounds.push(samples.with_context(|| format!("{name}, round {round}"))?);
         }
-        let figures = sum_up(case, &rounds);
-        if self.aloud {
+        let figures = summarize(case, &rounds);
+        if self.print {
             let lines: Vec<String> = figures.iter().map(line).collect();
             say!("{name}\n{}", lines.join("\n"));
         }
@@ -161,56 +162,58 @@ impl Bench {
         case: Case,
         understudy: &Understudy,
         objects: u64,
-    ) -> anyhow::Result<Vec<Found>> {
+    ) -> anyhow::Result<Vec<Sample>> {
         settle(understudy).await?;
         match case {
-            Case::Watches => watches::round(understudy, self.span).await,
+            Case::Watches => watches::round(understudy, self.timing).await,
             Case::Parts => parts::round(understudy).await,
-            Case::Scan => scan::round(understudy, objects, self.span).await,
-            Case::Copy => copy::round(understudy, objects, self.span).await,
-            Case::Restart => restart::round(understudy, objects, self.span).await,
+            Case::Scan => scan::round(understudy, objects, self.timing).await,
+            Case::Copy => copy::round(understudy, objects, self.timing).await,
+            Case::Restart => restart::round(understudy, objects, self.timing).await,
         }
     }
 }
 
-async fn start(places: &Places) -> anyhow::Result<Understudy> {
-    let understudy = Understudy::start(&places.understudy, &places.data).await?;
-    understudy.make(NAMESPACE, Mode::Lazy, 0).await?;
+async fn start(paths: &Paths) -> anyhow::Result<Understudy> {
+    let understudy = Understudy::start(&paths.understudy, &paths.data).await?;
+    understudy
+        .create_namespace(NAMESPACE, Mode::Lazy, 0)
+        .await?;
     Ok(understudy)
 }
 
-/// Until all copies have everything, and the servers are done with what came before.
+/// Waits until all replicas have caught up and the servers are idle.
 async fn settle(understudy: &Understudy) -> anyhow::Result<()> {
-    let is_calm = || async {
-        let percent = cpu_percent(understudy, CALM_FOR).await?;
+    let check_idle = || async {
+        let percent = cpu_percent(understudy, IDLE_DURATION).await?;
         ensure!(
-            percent < CALM_PERCENT,
-            "the servers do not come to rest: they use {percent:.0} % of a processor"
+            percent < IDLE_PERCENT,
+            "the servers are not idle: they use {percent:.0} % of a core"
         );
-        understudy.is_whole().await?;
+        understudy.check_healthy().await?;
         let list = understudy.cluster().shards(None).await?;
         let behind = list.shards.iter().flat_map(|shard| shard.behind.values());
         let behind: u64 = behind.sum();
         ensure!(behind == 0, "copies lack {behind} records");
         Ok(())
     };
-    understudy.servers().until(PATIENCE, is_calm).await
+    understudy.wait_until(TIMEOUT, check_idle).await
 }
 
-/// How much of one processor the servers use from now on.
+/// Returns the servers' CPU usage during the next `time`, as a percentage of one core.
 async fn cpu_percent(understudy: &Understudy, time: Duration) -> anyhow::Result<f64> {
-    let (began, before) = (Instant::now(), server_cpu(understudy)?);
+    let (started, before) = (Instant::now(), server_cpu(understudy)?);
     tokio::time::sleep(time).await;
-    let used = server_cpu(understudy)? - before;
-    Ok(100.0 * used / began.elapsed().as_secs_f64())
+    let usage = server_cpu(understudy)? - before;
+    Ok(100.0 * usage / started.elapsed().as_secs_f64())
 }
 
-/// In seconds, of the servers that run now.
+/// Returns the CPU seconds used so far by the servers that are running.
 fn server_cpu(understudy: &Understudy) -> anyhow::Result<f64> {
-    Ok(cpu(&understudy.servers().pids())?.as_secs_f64())
+    Ok(procfs::cpu_time_with_children(&understudy.pids())?.as_secs_f64())
 }
 
-/// At a new client, which does not take a busy server for a broken one.
+/// Returns the namespace on a new client whose long timeouts do not mistake a busy server for a failed one.
 async fn namespace(understudy: &Understudy) -> anyhow::Result<Namespace> {
     let settings = Settings {
         deadline: DEADLINE,
@@ -224,14 +227,18 @@ async fn namespace(understudy: &Understudy) -> anyhow::Result<Namespace> {
 
 async fn apply(write: Write) -> anyhow::Result<Written> {
     let written = write.send().await?;
-    ensure!(written.applied(), "a write comes to {:?}", written.outcome);
+    ensure!(
+        written.applied(),
+        "a write was not applied: {:?}",
+        written.outcome
+    );
     Ok(written)
 }
 
-/// All rounds of a case find the same things, in the same order.
-fn sum_up(case: Case, rounds: &[Vec<Found>]) -> Vec<Figure> {
-    let figure = |(place, first): (usize, &Found)| {
-        let values: Vec<f64> = rounds.iter().map(|round| round[place].value).collect();
+/// Combines the rounds of a case. Every round has the same quantities in the same order.
+fn summarize(case: Case, rounds: &[Vec<Sample>]) -> Vec<Figure> {
+    let figure = |(index, first): (usize, &Sample)| {
+        let values: Vec<f64> = rounds.iter().map(|round| round[index].value).collect();
         Figure {
             case,
             what: first.what,

@@ -1,37 +1,37 @@
-//! What it costs the servers to change a small part of an object: of a small one, and of one of about a megabyte.
+//! Measures the server CPU time of changing a small part of an object, for a small object and for one of about a megabyte.
 //!
-//! One client writes, one write at a time. Their number is fixed, not their time, for a value cannot grow beyond 1 MiB. The objects
-//! are read back in the end.
+//! One client sends one write at a time. The number of writes is fixed instead of their duration, because a value cannot grow beyond 1 MiB.
+//! The objects are read back at the end.
 
-use super::{Found, apply, namespace, server_cpu, settle};
+use super::{Sample, apply, namespace, server_cpu, settle};
 use crate::understudy::{NODES, Understudy};
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use rand::Rng;
 use understudy_client::{Namespace, Object, Write};
+use understudy_tools::measure::load::random_value;
 
-/// Enough for the kernel's ticks of 10 ms.
+/// Enough writes to outweigh the 10 ms resolution of CPU times.
 const WRITES: usize = 1_000;
 const COMPONENT_BYTES: usize = 1_000;
 const APPENDED_BYTES: usize = 100;
-/// It is 900 kB half way through the appends.
+/// The initial size, chosen so that the value has 900 kB halfway through the appends.
 const LARGE_VALUE_BYTES: usize = 900_000 - WRITES * APPENDED_BYTES / 2;
-/// So many small values share the appends, so that they stay small.
+/// The appends are spread over this many small values, so that these stay small.
 const SMALL_VALUES: usize = 100;
 
-pub async fn round(understudy: &Understudy) -> anyhow::Result<Vec<Found>> {
+pub async fn round(understudy: &Understudy) -> anyhow::Result<Vec<Sample>> {
     let namespace = namespace(understudy).await?;
     let few = set_ms(understudy, &namespace, 10).await?;
     let many = set_ms(understudy, &namespace, 1_000).await?;
     let small = append_ms(understudy, &namespace, SMALL_VALUES, APPENDED_BYTES).await?;
     let large = append_ms(understudy, &namespace, 1, LARGE_VALUE_BYTES).await?;
     Ok(vec![
-        Found::new("CPU of setting 1 of 10 components of 1 kB", few, "ms"),
-        Found::new("CPU of setting 1 of 1,000 components of 1 kB", many, "ms"),
-        Found::new("ratio of setting", many / few, "times"),
-        Found::new("CPU of appending 100 B to at most 1 kB", small, "ms"),
-        Found::new("CPU of appending 100 B to about 900 kB", large, "ms"),
-        Found::new("ratio of appending", large / small, "times"),
+        Sample::new("CPU of setting 1 of 10 components of 1 kB", few, "ms"),
+        Sample::new("CPU of setting 1 of 1,000 components of 1 kB", many, "ms"),
+        Sample::new("ratio of setting", many / few, "times"),
+        Sample::new("CPU of appending 100 B to at most 1 kB", small, "ms"),
+        Sample::new("CPU of appending 100 B to about 900 kB", large, "ms"),
+        Sample::new("ratio of appending", large / small, "times"),
     ])
 }
 
@@ -45,11 +45,11 @@ async fn set_ms(
     let set = |write: Write, (number, value): (usize, &Bytes)| {
         write.set_component(key.clone(), name(number), value.clone())
     };
-    let first = noise(components, COMPONENT_BYTES);
+    let first = random_values(components, COMPONENT_BYTES);
     apply(first.iter().enumerate().fold(namespace.transaction(), set)).await?;
-    let values = noise(WRITES, COMPONENT_BYTES);
+    let values = random_values(WRITES, COMPONENT_BYTES);
     let write = |number: usize| set(namespace.transaction(), (number, &values[number]));
-    let ms = each_ms(understudy, write).await?;
+    let ms = cpu_ms_per_write(understudy, write).await?;
     let object = read(namespace, key.clone()).await?;
     let is_set = |number: usize| object.data(name(number)) == Some(&values[number]);
     ensure!(
@@ -66,23 +66,30 @@ async fn append_ms(
     first_bytes: usize,
 ) -> anyhow::Result<f64> {
     let key = |number: usize| format!("{{parts}}value-{first_bytes}-{}", number % objects);
-    for (number, value) in noise(objects, first_bytes).into_iter().enumerate() {
+    for (number, value) in random_values(objects, first_bytes).into_iter().enumerate() {
         apply(namespace.put(key(number), value)).await?;
     }
-    let ends = noise(WRITES, APPENDED_BYTES);
-    let write = |number: usize| namespace.append(key(number), "", ends[number].clone());
-    let ms = each_ms(understudy, write).await?;
-    let due = first_bytes + WRITES / objects * APPENDED_BYTES;
+    let suffixes = random_values(WRITES, APPENDED_BYTES);
+    let write = |number: usize| namespace.append(key(number), "", suffixes[number].clone());
+    let ms = cpu_ms_per_write(understudy, write).await?;
+    let expected = first_bytes + WRITES / objects * APPENDED_BYTES;
     for number in 0..objects {
         let object = read(namespace, key(number)).await?;
         let bytes = object.value().map_or(0, Bytes::len);
-        ensure!(bytes == due, "a value has {bytes} bytes, not {due}");
+        ensure!(
+            bytes == expected,
+            "a value has {bytes} bytes, not {expected}"
+        );
     }
     Ok(ms)
 }
 
-/// All writes are in one shard, and the last one waits for all copies. So what these do is counted.
-async fn each_ms(understudy: &Understudy, write: impl Fn(usize) -> Write) -> anyhow::Result<f64> {
+/// Returns the server CPU time per write in ms. All writes go to one shard and the last one waits for all replicas, so the secondaries'
+/// work is included.
+async fn cpu_ms_per_write(
+    understudy: &Understudy,
+    write: impl Fn(usize) -> Write,
+) -> anyhow::Result<f64> {
     settle(understudy).await?;
     let before = server_cpu(understudy)?;
     for number in 0..WRITES - 1 {
@@ -96,15 +103,10 @@ async fn each_ms(understudy: &Understudy, write: impl Fn(usize) -> Write) -> any
 
 async fn read(namespace: &Namespace, key: String) -> anyhow::Result<Object> {
     let found = namespace.get(key.clone()).send().await?;
-    found.with_context(|| format!("{key} is not there"))
+    found.with_context(|| format!("{key} does not exist"))
 }
 
-/// Values that no store can compress.
-fn noise(count: usize, bytes: usize) -> Vec<Bytes> {
-    let value = |_| {
-        let mut value = vec![0; bytes];
-        rand::rng().fill_bytes(&mut value);
-        Bytes::from(value)
-    };
+fn random_values(count: usize, bytes: usize) -> Vec<Bytes> {
+    let value = |_| random_value(&mut rand::rng(), bytes as u32);
     (0..count).map(value).collect()
 }

@@ -1,36 +1,37 @@
-//! How long a node needs after SIGKILL, from the start of its process until `/readyz` says yes.
+//! Measures a node's restart after SIGKILL, from the start of its process until `/readyz` succeeds.
 //!
-//! 64 clients write the loaded objects again as fast as they can, before the kill and during the start. The node with the most
-//! primaries is killed, and started again at once.
+//! 64 clients overwrite the loaded objects at full speed, before the kill and during the restart. The node with the most primaries is
+//! killed and restarted at once.
 
-use super::{Found, NAMESPACE};
-use crate::load::{Span, Window, works};
+use super::{NAMESPACE, Sample};
+use crate::load::{Timing, Window, workers};
 use crate::loaded;
-use crate::servers::{START_LIMIT, get, metric, metrics};
+use crate::servers::START_TIMEOUT;
 use crate::subjects::CLIENTS;
-use crate::understudy::{PATIENCE, Understudy, What};
+use crate::understudy::{Op, TIMEOUT, Understudy};
 use anyhow::{Context, bail, ensure};
 use std::time::Instant;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
+use understudy_tools::measure::metrics::{get, scrape};
 
 const START_AIM_S: f64 = 3.0;
 
 pub async fn round(
     understudy: &Understudy,
     objects: u64,
-    span: Span,
-) -> anyhow::Result<Vec<Found>> {
-    let callers = understudy.callers(CLIENTS, 1, NAMESPACE, What::Put).await?;
+    timing: Timing,
+) -> anyhow::Result<Vec<Sample>> {
+    let callers = understudy.callers(CLIENTS, 1, NAMESPACE, Op::Put).await?;
     let data = loaded::data(objects);
-    // Longer than is needed: the load ends when it is dropped.
-    let window = Window::open(Span {
-        measured: span.measured + PATIENCE,
-        ..span
+    // The window is longer than needed. The load stops when it is dropped.
+    let window = Window::open(Timing {
+        measured: timing.measured + TIMEOUT,
+        ..timing
     });
-    let mut load = JoinSet::from_iter(works(callers, &data, window));
+    let mut load = JoinSet::from_iter(workers(callers, &data, window));
     tokio::select! {
-        found = kill_and_start(understudy, span) => found,
+        found = kill_and_start(understudy, timing) => found,
         Some(ended) = load.join_next() => {
             ended?.context("the load")?;
             bail!("the load ended before the node was ready")
@@ -38,28 +39,30 @@ pub async fn round(
     }
 }
 
-async fn kill_and_start(understudy: &Understudy, span: Span) -> anyhow::Result<Vec<Found>> {
+async fn kill_and_start(understudy: &Understudy, timing: Timing) -> anyhow::Result<Vec<Sample>> {
     let nodes = understudy.cluster().nodes().await?.nodes;
     let busiest = nodes.into_iter().max_by_key(|node| node.primaries);
     let name = busiest.context("the managers know no node")?.name;
-    let (servers, port) = (understudy.servers(), understudy.admin_port(&name)?);
-    sleep(span.warm_up).await;
+    let port = understudy.admin_port(&name)?;
+    sleep(timing.warm_up).await;
     let (from, before) = (Instant::now(), records(port).await?);
-    sleep(span.measured).await;
+    sleep(timing.measured).await;
     let per_second = (records(port).await? - before) / from.elapsed().as_secs_f64();
     ensure!(per_second > 0.0, "the load does not reach {name}");
 
-    servers.kill(&name).await?;
-    let began = Instant::now();
-    servers.start_again(&name).await?;
-    servers.until(START_LIMIT, || get(port, "/readyz")).await?;
-    let took = began.elapsed().as_secs_f64();
+    understudy.kill(&name)?;
+    let started = Instant::now();
+    understudy.restart(&name)?;
+    understudy
+        .wait_until(START_TIMEOUT, || get(port, "/readyz"))
+        .await?;
+    let took = started.elapsed().as_secs_f64();
     Ok(vec![
-        Found::new("until the node is ready", took, "s").aim(START_AIM_S),
-        Found::new("records that it took before", per_second, "a second"),
+        Sample::new("until the node is ready", took, "s").aim(START_AIM_S),
+        Sample::new("records that it took before", per_second, "a second"),
     ])
 }
 
 async fn records(port: u16) -> anyhow::Result<f64> {
-    metric(&metrics(port).await?, "understudy_store_records_total")
+    Ok(scrape(&[port], ["understudy_store_records_total"]).await?[0])
 }

@@ -1,11 +1,12 @@
-//! How long puts take beside a scan of all objects, with their values.
+//! Measures put latency during a scan of all objects with their values.
 //!
-//! A put is sent when it is due, whether the last one is answered or not (an open loop). So a stall counts for all puts that meet it.
+//! The puts form an open loop: each is sent when it is due, without waiting for the previous one. A stall therefore counts for every put
+//! that it delays.
 
-use super::{Found, apply, namespace};
-use crate::load::{Data, Span, dice};
+use super::{Sample, apply, namespace};
+use crate::load::{Dataset, Timing, worker_rng};
 use crate::loaded;
-use crate::understudy::{PATIENCE, Understudy};
+use crate::understudy::{TIMEOUT, Understudy};
 use anyhow::{Context, ensure};
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -13,41 +14,41 @@ use tokio::task::JoinSet;
 use tokio::time::{interval, sleep, timeout};
 use understudy_client::Namespace;
 
-/// 200 a second, which keep no processor busy.
+/// 200 puts a second, which is far from saturating a core.
 const PUT_EVERY: Duration = Duration::from_millis(5);
 
 pub async fn round(
     understudy: &Understudy,
     objects: u64,
-    span: Span,
-) -> anyhow::Result<Vec<Found>> {
+    timing: Timing,
+) -> anyhow::Result<Vec<Sample>> {
     let (writer, reader) = (namespace(understudy).await?, namespace(understudy).await?);
     let data = loaded::data(objects);
-    p99_ms_during(&writer, &data, sleep(span.warm_up)).await?;
-    let (alone, ()) = p99_ms_during(&writer, &data, sleep(span.measured)).await?;
-    // A task of its own, so that no put waits while a page is taken apart.
-    let scans = tokio::spawn(scan_for(reader, objects, span.measured));
-    let (beside, scanned) = p99_ms_during(&writer, &data, scans).await?;
+    p99_ms_during(&writer, &data, sleep(timing.warm_up)).await?;
+    let (alone, ()) = p99_ms_during(&writer, &data, sleep(timing.measured)).await?;
+    // The scan has its own task, so that decoding a page does not delay a put.
+    let scans = tokio::spawn(scan_for(reader, objects, timing.measured));
+    let (during, scanned) = p99_ms_during(&writer, &data, scans).await?;
     Ok(vec![
-        Found::new("p99 of 200 puts a second", alone, "ms"),
-        Found::new("p99 of them beside a scan", beside, "ms"),
-        Found::new("ratio", beside / alone, "times"),
-        Found::new("one scan takes", scanned??.as_secs_f64(), "s"),
+        Sample::new("p99 of 200 puts a second", alone, "ms"),
+        Sample::new("p99 of them beside a scan", during, "ms"),
+        Sample::new("ratio", during / alone, "times"),
+        Sample::new("one scan takes", scanned??.as_secs_f64(), "s"),
     ])
 }
 
-/// Of the puts that are sent until the other work ends.
+/// Sends puts until `work` completes, and returns their p99 latency with the result of `work`.
 async fn p99_ms_during<T>(
     namespace: &Namespace,
-    data: &Data,
+    data: &Dataset,
     work: impl Future<Output = T>,
 ) -> anyhow::Result<(f64, T)> {
-    let (mut work, mut due, mut rng) = (pin!(work), interval(PUT_EVERY), dice(0));
+    let (mut work, mut due, mut rng) = (pin!(work), interval(PUT_EVERY), worker_rng(0));
     let mut puts = JoinSet::new();
     let ended = loop {
         let (key, value) = data.draw(&mut rng);
-        let (put, began) = (namespace.put(key.clone(), value.clone()), Instant::now());
-        puts.spawn(async move { apply(put).await.map(|_| began.elapsed()) });
+        let (put, started) = (namespace.put(key.clone(), value.clone()), Instant::now());
+        puts.spawn(async move { apply(put).await.map(|_| started.elapsed()) });
         tokio::select! {
             ended = &mut work => break ended,
             _ = due.tick() => {}
@@ -59,16 +60,16 @@ async fn p99_ms_during<T>(
     Ok((times[times.len() * 99 / 100].as_secs_f64() * 1e3, ended))
 }
 
-/// Whole scans, one after the other, for at least so long. Gives the time of one.
+/// Repeats full scans for at least `time`, and returns the mean duration of one.
 async fn scan_for(namespace: Namespace, objects: u64, time: Duration) -> anyhow::Result<Duration> {
-    let (began, mut scans) = (Instant::now(), 0);
-    while scans == 0 || began.elapsed() < time {
-        let seen = timeout(PATIENCE, count(&namespace)).await;
-        let seen = seen.context("a scan does not end in time")??;
+    let (started, mut scans) = (Instant::now(), 0);
+    while scans == 0 || started.elapsed() < time {
+        let seen = timeout(TIMEOUT, count(&namespace)).await;
+        let seen = seen.context("a scan timed out")??;
         ensure!(seen == objects, "a scan saw {seen} of {objects} objects");
         scans += 1;
     }
-    Ok(began.elapsed() / scans)
+    Ok(started.elapsed() / scans)
 }
 
 async fn count(namespace: &Namespace) -> anyhow::Result<u64> {

@@ -1,12 +1,12 @@
-//! What a put costs the servers beside watches of prefixes that it does not touch.
+//! Measures the server CPU time of a put while many watches are open on other prefixes.
 //!
-//! One client writes, one put at a time. What the watches use at rest is counted in, and also told by itself. In the end every watch
-//! has to see a write of its own prefix.
+//! One client sends one put at a time. The figure includes the watches' idle cost, which is also reported separately. At the end, every
+//! watch must see a write to its own prefix.
 
-use super::{DEADLINE, Found, NAMESPACE, apply, cpu_percent, namespace};
-use crate::load::{Data, Span};
-use crate::stage::{VALUE_BYTES, run};
-use crate::understudy::{Understudy, What};
+use super::{DEADLINE, NAMESPACE, Sample, apply, cpu_percent, namespace};
+use crate::load::{Dataset, Timing};
+use crate::runner::{VALUE_BYTES, run};
+use crate::understudy::{Op, Understudy};
 use anyhow::{Context, bail, ensure};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -18,37 +18,40 @@ const WATCHES: usize = 1_000;
 const _: () = assert!(WATCHES <= OPS_PER_REQUEST_MAX, "one write fires them all");
 const RATIO_AIM: f64 = 1.1;
 
-/// They end when this is dropped.
+/// The watch tasks, which are cancelled when the set is dropped.
 type Watches = JoinSet<anyhow::Result<()>>;
 
-pub async fn round(understudy: &Understudy, span: Span) -> anyhow::Result<Vec<Found>> {
-    let idle = cpu_percent(understudy, span.measured).await?;
-    let alone = put_ms(understudy, span).await?;
+pub async fn round(understudy: &Understudy, timing: Timing) -> anyhow::Result<Vec<Sample>> {
+    let idle = cpu_percent(understudy, timing.measured).await?;
+    let alone = put_ms(understudy, timing).await?;
     let namespace = namespace(understudy).await?;
     let watches = timeout(DEADLINE, open(&namespace)).await;
-    let watches = watches.context("the watches are not all open in time")??;
-    tokio::time::sleep(span.warm_up).await;
-    let watching = cpu_percent(understudy, span.measured).await?;
-    let beside = put_ms(understudy, span).await?;
+    let watches = watches.context("opening the watches timed out")??;
+    tokio::time::sleep(timing.warm_up).await;
+    let watching = cpu_percent(understudy, timing.measured).await?;
+    let with_watches = put_ms(understudy, timing).await?;
     fire(&namespace, watches).await?;
     Ok(vec![
-        Found::new("CPU of a put without watches", alone, "ms"),
-        Found::new("CPU of a put beside 1,000 watches", beside, "ms"),
-        Found::new("ratio", beside / alone, "times").aim(RATIO_AIM),
-        Found::new("CPU at rest without watches", idle, "% of a processor"),
-        Found::new("CPU at rest with them", watching, "% of a processor"),
+        Sample::new("CPU of a put without watches", alone, "ms"),
+        Sample::new("CPU of a put beside 1,000 watches", with_watches, "ms"),
+        Sample::new("ratio", with_watches / alone, "times").aim(RATIO_AIM),
+        Sample::new("CPU at rest without watches", idle, "% of a processor"),
+        Sample::new("CPU at rest with them", watching, "% of a processor"),
     ])
 }
 
-async fn put_ms(understudy: &Understudy, span: Span) -> anyhow::Result<f64> {
-    let callers = understudy.callers(1, 1, NAMESPACE, What::Put).await?;
-    let data = Data::new(VALUE_BYTES);
-    let measured = run(callers, &data, span, || understudy.used()).await?;
-    ensure!(measured.per_second > 0.0, "no put was answered in time");
+async fn put_ms(understudy: &Understudy, timing: Timing) -> anyhow::Result<f64> {
+    let callers = understudy.callers(1, 1, NAMESPACE, Op::Put).await?;
+    let data = Dataset::new(VALUE_BYTES);
+    let measured = run(callers, &data, timing, || understudy.usage()).await?;
+    ensure!(
+        measured.per_second > 0.0,
+        "no put completed during the measurement"
+    );
     Ok(measured.server_cpu_us.context("no CPU was measured")? / 1e3)
 }
 
-/// Until each has heard of every shard.
+/// Opens the watches, and waits until each has received progress from every shard.
 async fn open(namespace: &Namespace) -> anyhow::Result<Watches> {
     let shards = namespace.route().await?.shard_count() as usize;
     let (opened, mut open) = mpsc::channel(WATCHES);
@@ -68,7 +71,7 @@ async fn open(namespace: &Namespace) -> anyhow::Result<Watches> {
     Ok(watches)
 }
 
-/// Ends well with the change of its key, and with nothing else.
+/// Returns `Ok` when the watch sees the change of its own key. Any other change is an error.
 async fn watch(
     namespace: Namespace,
     number: usize,
@@ -108,12 +111,12 @@ async fn fire(namespace: &Namespace, mut watches: Watches) -> anyhow::Result<()>
     fired.with_context(|| format!("{} watches did not see their write", watches.len()))?
 }
 
-/// It has no tag, so its keys may be in any shard.
+/// Returns a watch's prefix. The prefix has no shard tag, so the watch covers all shards.
 fn prefix(number: usize) -> String {
     format!("watched/{number:04}/")
 }
 
-/// All of these are in one shard.
+/// Returns the key that triggers a watch. All these keys share a tag, and therefore a shard.
 fn key(number: usize) -> String {
     format!("{}{{fired}}", prefix(number))
 }

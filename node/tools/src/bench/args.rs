@@ -1,9 +1,10 @@
 //! The flags of `understudy bench`.
 
+use crate::measure::load::{Timing, Window};
 use crate::terminal::Output;
 use clap::{Args as _, Command, FromArgMatches, Subcommand, ValueEnum};
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use understudy_client::Transport;
 use understudy_ports::tls::Tls;
 
@@ -155,10 +156,10 @@ pub struct Workload {
     /// Another number gives other random keys and values
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// Of the clients; a cluster of our own in plain text needs none.
+    /// The clients' TLS configuration, or `None` for plain text.
     #[arg(skip)]
     pub tls: Option<Tls>,
-    /// Among which the clients are divided, numbered from 1; 1: there is one, without a number.
+    /// The number of namespaces over which the clients are spread. With more than one, the names get the suffixes `-1`, `-2` and so on.
     #[arg(skip = 1_u32)]
     pub namespaces: u32,
 }
@@ -229,7 +230,7 @@ pub struct TlsArgs {
 #[derive(clap::Args, Clone, Debug)]
 pub struct CostsArgs {
     /// Seconds of each load
-    #[arg(long, default_value_t = 2.0, value_parser = between_half_and_sixty)]
+    #[arg(long, default_value_t = 2.0, value_parser = parse_seconds)]
     pub seconds: f64,
     /// Stores that sync on the disk at the same time
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
@@ -238,7 +239,7 @@ pub struct CostsArgs {
     pub cluster: ClusterArgs,
 }
 
-fn between_half_and_sixty(text: &str) -> Result<f64, String> {
+fn parse_seconds(text: &str) -> Result<f64, String> {
     let seconds = text.parse().ok().filter(|s| (0.5..=60.0).contains(s));
     seconds.ok_or_else(|| "expected a number from 0.5 to 60".to_string())
 }
@@ -261,7 +262,7 @@ pub struct BackupArgs {
 pub struct SubscribersArgs {
     /// What is measured; by default all of it
     #[arg(long, value_enum, value_delimiter = ',', value_name = "LIST")]
-    only: Vec<SubscribedPart>,
+    only: Vec<Part>,
     /// Subscribers without caches
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=80_000))]
     pub subscribers: u32,
@@ -276,7 +277,7 @@ pub struct SubscribersArgs {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-pub enum SubscribedPart {
+pub enum Part {
     /// 100 subscribers with caches, all of whom have to accept
     Consent,
     /// Many without caches behind relays
@@ -290,17 +291,17 @@ pub enum SubscribedPart {
 }
 
 impl SubscribersArgs {
-    /// Each once, in the order in which they are measured.
-    pub fn parts(&self) -> Vec<SubscribedPart> {
-        let all = SubscribedPart::value_variants().iter().copied();
-        let wanted = all.filter(|part| self.only.is_empty() || self.only.contains(part));
-        wanted.collect()
+    /// Returns the selected parts, each once, in the order in which they are measured.
+    pub fn parts(&self) -> Vec<Part> {
+        let all = Part::value_variants().iter().copied();
+        let selected = all.filter(|part| self.only.is_empty() || self.only.contains(part));
+        selected.collect()
     }
 }
 
-impl SubscribedPart {
-    /// As its help says.
-    pub fn what(self) -> String {
+impl Part {
+    /// Returns the part's help text.
+    pub fn description(self) -> String {
         let value = self.to_possible_value();
         let help = value.and_then(|value| value.get_help().map(ToString::to_string));
         help.unwrap_or_default()
@@ -385,22 +386,27 @@ impl ClusterArgs {
     }
 }
 
-/// As without any flag.
+/// The workload with the default value of every flag.
 impl Default for Workload {
     fn default() -> Workload {
         let command = Workload::augment_args(Command::new("load"));
-        let given = command.get_matches_from(["load"]);
-        Workload::from_arg_matches(&given).expect("every flag has a default")
+        let matches = command.get_matches_from(["load"]);
+        Workload::from_arg_matches(&matches).expect("every flag has a default")
     }
 }
 
 impl Workload {
-    pub fn warm_up(&self) -> Duration {
-        seconds(self.warm_up)
+    pub fn timing(&self) -> Timing {
+        Timing {
+            warm_up: seconds(self.warm_up),
+            measured: seconds(self.duration.max(0.1)),
+        }
     }
 
-    pub fn duration(&self) -> Duration {
-        seconds(self.duration.max(0.1))
+    /// Returns the start of a load and its measurement window. The start is 50 ms from now, which leaves time to spawn the workers.
+    pub fn window(&self) -> (Instant, Window) {
+        let start = Instant::now() + Duration::from_millis(50);
+        (start, Window::after(start, self.timing()))
     }
 
     pub fn transport(&self) -> Transport {
@@ -410,7 +416,6 @@ impl Workload {
         }
     }
 
-    /// The names of all namespaces.
     pub fn all_namespaces(&self) -> Vec<String> {
         match self.namespaces {
             1 => vec![self.namespace.clone()],
@@ -420,13 +425,13 @@ impl Workload {
         }
     }
 
-    /// Requests on the way at once over all clients.
+    /// Returns the number of requests in flight over all clients.
     pub fn workers(&self) -> u32 {
         self.clients * self.in_flight
     }
 }
 
-/// An hour is the bound of every bench.
+/// Converts to a duration of at most one hour, which bounds every benchmark.
 fn seconds(seconds: f64) -> Duration {
     Duration::try_from_secs_f64(seconds.min(3_600.0)).unwrap_or_default()
 }
@@ -436,12 +441,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_load_has_one_namespace_or_several_with_numbers() {
+    fn namespaces_are_numbered_only_if_there_are_several() {
         let namespaces = |flags: &[&str]| {
             let command = LoadArgs::augment_args(Command::new("load"));
-            let given = command.get_matches_from([&["load"], flags].concat());
-            let given = LoadArgs::from_arg_matches(&given).unwrap();
-            given.workload().all_namespaces()
+            let matches = command.get_matches_from([&["load"], flags].concat());
+            let matches = LoadArgs::from_arg_matches(&matches).unwrap();
+            matches.workload().all_namespaces()
         };
         assert_eq!(namespaces(&[]), ["bench"]);
         let two = ["--namespaces", "2", "--namespace", "shop"];

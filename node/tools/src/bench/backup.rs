@@ -1,19 +1,17 @@
-//! `understudy bench backup`: how much slower clients write while the cluster is backed up, how much memory that takes, and how long a
-//! restore of the backup takes in a new cluster.
+//! `understudy bench backup`: measures the write throughput and memory that a backup costs, and the time to restore it into a new cluster.
 //!
-//! The same load runs in turn without and beside backups, which are made by the command that people use.
+//! The same load runs alternately without and during backups. The backups are made by the real `understudy backup` command.
 
 use super::args::{BackupArgs, Workload};
-use super::cpu;
-use super::keys::{key, value};
+use super::keys::load_objects;
 use super::measured::{Measured, table};
-use super::{NODES, cluster_options, load, start};
+use super::{NODES, cluster_options, load, print_json, start};
+use crate::local_cluster::TemporaryCluster;
 use crate::local_cluster::ready::wait_whole;
-use crate::local_cluster::{TemporaryCluster, bulk_load};
+use crate::measure::procfs;
+use crate::measure::temp_dir;
 use crate::terminal::{note, report};
 use anyhow::Context;
-use rand::SeedableRng;
-use rand_chacha::ChaCha8Rng;
 use serde::Serialize;
 use serde_json::Value;
 use std::cell::Cell;
@@ -21,12 +19,11 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
-use tempfile::TempDir;
 use tokio::process::Command;
 
-const PATIENCE: Duration = Duration::from_secs(120);
-/// How often memory is looked at.
-const LOOK: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// The interval between memory samples.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Serialize)]
 struct BackupCost {
@@ -34,68 +31,62 @@ struct BackupCost {
     value_size: u32,
     backup_bytes: u64,
     backup_seconds: f64,
-    /// In turn without a backup and beside one.
+    /// The loads, alternately without and during a backup.
     measured: Vec<Measured>,
-    /// The medians.
+    /// Median throughput without a backup. The next field is the median during backups.
     without_per_second: f64,
     beside_per_second: f64,
     fewer_percent: f64,
-    /// By how much all servers together were larger beside backups than without, each at its largest.
+    /// The growth of each server's peak memory during backups, summed over the servers.
     servers_more_bytes: u64,
-    /// What the command took itself at most, without the program, which the servers have in memory, too.
+    /// The backup command's peak memory, without the executable that it shares with the servers.
     command_bytes: u64,
     restore_seconds: f64,
 }
 
 pub async fn run(args: &BackupArgs) -> anyhow::Result<()> {
-    let folder = match &args.cluster.data_dir {
-        None => TempDir::with_prefix("understudy-")?,
-        Some(parent) => {
-            std::fs::create_dir_all(parent)?;
-            TempDir::with_prefix_in("understudy-", parent)?
-        }
-    };
+    let dir = temp_dir("understudy-", args.cluster.data_dir.as_deref())?;
     let workload = Workload {
         keys: args.workload.keys.min(args.objects),
         ..args.workload.clone()
     };
     let (local, client) = start(&args.cluster, &workload.namespace).await?;
-    let mut rng = ChaCha8Rng::seed_from_u64(workload.seed);
-    let rows = (0..args.objects).map(|rank| (key(rank), value(&mut rng, workload.value_size)));
-    bulk_load::load(&client.namespace(&workload.namespace), rows).await?;
-    wait_whole(&client, u32::from(NODES), PATIENCE).await?;
+    let namespace = client.namespace(&workload.namespace);
+    load_objects(&namespace, args.objects, workload.value_size, workload.seed).await?;
+    wait_whole(&client, u32::from(NODES), TIMEOUT).await?;
 
-    let mut rounds = Rounds::new(&local, folder.path());
+    let mut rounds = Rounds::new(&local, dir.path());
     for round in 1..=args.rounds {
         rounds.run(&workload, round).await?;
     }
     let Rounds {
         measured,
-        without,
-        beside,
-        made,
+        rss_without,
+        rss_during,
+        backups,
         command_bytes,
         ..
     } = rounds;
-    let newest = made.last().context("no backup was made")?;
-    let servers_more_bytes = beside.iter().zip(&without);
-    let servers_more_bytes = servers_more_bytes.map(|(with, alone)| with.saturating_sub(*alone));
+    let newest = backups.last().context("no backup was made")?;
+    let servers_more_bytes = rss_during.iter().zip(&rss_without);
+    let servers_more_bytes =
+        servers_more_bytes.map(|(with, baseline)| with.saturating_sub(*baseline));
     let servers_more_bytes = servers_more_bytes.sum();
     local.stop().await;
-    let restore_seconds = restore(args, &newest.folder).await?;
+    let restore_seconds = restore(args, &newest.dir).await?;
     if args.cluster.keep {
-        note!("the backup is kept in {}", folder.keep().display());
+        note!("the backup is kept in {}", dir.keep().display());
     }
-    let of = |name: &str| {
+    let median_of = |name: &str| {
         let named = measured.iter().filter(|it| it.name.starts_with(name));
         median(named.map(|it| it.per_second).collect())
     };
-    let (without_per_second, beside_per_second) = (of(WITHOUT), of(BESIDE));
+    let (without_per_second, beside_per_second) = (median_of(WITHOUT), median_of(DURING));
     let cost = BackupCost {
         objects: args.objects,
         value_size: workload.value_size,
         backup_bytes: newest.bytes,
-        backup_seconds: median(made.iter().map(|made| made.seconds).collect()),
+        backup_seconds: median(backups.iter().map(|backups| backups.seconds).collect()),
         without_per_second,
         beside_per_second,
         fewer_percent: 100.0 * (1.0 - beside_per_second / without_per_second.max(1.0)),
@@ -108,37 +99,37 @@ pub async fn run(args: &BackupArgs) -> anyhow::Result<()> {
 }
 
 const WITHOUT: &str = "without";
-const BESIDE: &str = "beside a backup";
+const DURING: &str = "beside a backup";
 
-/// A backup that was made while clients wrote.
-struct Made {
-    folder: PathBuf,
+/// A backup that was taken under load.
+struct Backup {
+    dir: PathBuf,
     seconds: f64,
     bytes: u64,
 }
 
 struct Rounds<'a> {
     local: &'a TemporaryCluster,
-    folder: &'a Path,
+    dir: &'a Path,
     pids: Vec<u32>,
     measured: Vec<Measured>,
-    /// The most that each server took.
-    without: Vec<u64>,
-    beside: Vec<u64>,
-    made: Vec<Made>,
+    /// Each server's peak resident memory without a backup. The next field is the peak during backups.
+    rss_without: Vec<u64>,
+    rss_during: Vec<u64>,
+    backups: Vec<Backup>,
     command_bytes: u64,
 }
 
 impl Rounds<'_> {
-    fn new<'a>(local: &'a TemporaryCluster, folder: &'a Path) -> Rounds<'a> {
+    fn new<'a>(local: &'a TemporaryCluster, dir: &'a Path) -> Rounds<'a> {
         let pids = local.pids();
         Rounds {
             local,
-            folder,
+            dir,
             measured: Vec::new(),
-            without: vec![0; pids.len()],
-            beside: vec![0; pids.len()],
-            made: Vec::new(),
+            rss_without: vec![0; pids.len()],
+            rss_during: vec![0; pids.len()],
+            backups: Vec::new(),
             command_bytes: 0,
             pids,
         }
@@ -146,94 +137,94 @@ impl Rounds<'_> {
 
     async fn run(&mut self, workload: &Workload, round: u32) -> anyhow::Result<()> {
         let endpoints = self.local.endpoints();
-        let alone = load::run(&endpoints, &self.pids, workload);
-        let alone = largest(&self.pids, &mut self.without, alone).await??;
+        let baseline = load::run(&endpoints, &self.pids, workload);
+        let baseline = track_peak_rss(&self.pids, &mut self.rss_without, baseline).await??;
         let name = format!("{WITHOUT} {round}");
-        self.measured.push(Measured { name, ..alone });
+        self.measured.push(Measured { name, ..baseline });
 
-        let loaded = Cell::new(false);
+        let load_done = Cell::new(false);
         let load = async {
             let measured = load::run(&endpoints, &self.pids, workload).await;
-            loaded.set(true);
+            load_done.set(true);
             measured
         };
-        let backups = async {
-            // One after the other, so that the load meets a backup all the time.
-            let mut most = 0;
-            while !loaded.get() {
-                let folder = self.folder.join(self.made.len().to_string());
-                let began = Instant::now();
-                let at = folder.to_string_lossy();
-                let args = ["backup", "create", &*at];
-                let (document, bytes) = understudy(&endpoints, &args).await?;
-                most = most.max(bytes);
-                if let Some(before) = self.made.last() {
-                    std::fs::remove_dir_all(&before.folder)?;
+        let backup_loop = async {
+            // Backups run back to back, so that one is always in progress during the load.
+            let mut peak = 0;
+            while !load_done.get() {
+                let dir = self.dir.join(self.backups.len().to_string());
+                let started = Instant::now();
+                let path = dir.to_string_lossy();
+                let args = ["backup", "create", &*path];
+                let (document, bytes) = run_command(&endpoints, &args).await?;
+                peak = peak.max(bytes);
+                if let Some(before) = self.backups.last() {
+                    std::fs::remove_dir_all(&before.dir)?;
                 }
-                self.made.push(Made {
-                    seconds: began.elapsed().as_secs_f64(),
+                self.backups.push(Backup {
+                    seconds: started.elapsed().as_secs_f64(),
                     bytes: document["bytes"].as_u64().unwrap_or_default(),
-                    folder,
+                    dir,
                 });
             }
-            anyhow::Ok(most)
+            anyhow::Ok(peak)
         };
-        let both = async { tokio::join!(load, backups) };
-        let (beside, most) = largest(&self.pids, &mut self.beside, both).await?;
-        let name = format!("{BESIDE} {round}");
-        self.measured.push(Measured { name, ..beside? });
-        self.command_bytes = self.command_bytes.max(most?);
+        let both = async { tokio::join!(load, backup_loop) };
+        let (during, peak) = track_peak_rss(&self.pids, &mut self.rss_during, both).await?;
+        let name = format!("{DURING} {round}");
+        self.measured.push(Measured { name, ..during? });
+        self.command_bytes = self.command_bytes.max(peak?);
         Ok(())
     }
 }
 
-/// Notes the most memory that each process takes while something is done.
-async fn largest<T>(
+/// Runs `work`, and raises each entry of `peak` to the largest resident memory sampled for that process.
+async fn track_peak_rss<T>(
     pids: &[u32],
-    most: &mut [u64],
+    peak: &mut [u64],
     work: impl Future<Output = T>,
 ) -> anyhow::Result<T> {
     let mut work = pin!(work);
-    let mut look = tokio::time::interval(LOOK);
+    let mut tick = tokio::time::interval(POLL_INTERVAL);
     loop {
         tokio::select! {
             done = &mut work => return Ok(done),
-            _ = look.tick() => for (most, pid) in most.iter_mut().zip(pids) {
-                *most = cpu::resident(*pid)?.max(*most);
+            _ = tick.tick() => for (peak, pid) in peak.iter_mut().zip(pids) {
+                *peak = procfs::rss(*pid)?.max(*peak);
             }
         }
     }
 }
 
-/// Runs this program as a command. Gives its document, and the most memory that it took.
-async fn understudy(endpoints: &[String], args: &[&str]) -> anyhow::Result<(Value, u64)> {
+/// Runs a subcommand of this executable, and returns its JSON output and its peak memory.
+async fn run_command(endpoints: &[String], args: &[&str]) -> anyhow::Result<(Value, u64)> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args(args).args(["--output", "json"]);
     command.args(["--endpoints", &endpoints.join(",")]);
     command.stdin(Stdio::null()).stderr(Stdio::piped());
     let child = command.stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
-    let pid = child.id().context("it was not waited for")?;
-    let (mut ended, mut most) = (pin!(child.wait_with_output()), 0);
-    let mut look = tokio::time::interval(LOOK);
+    let pid = child.id().context("the command has no process id")?;
+    let (mut ended, mut peak) = (pin!(child.wait_with_output()), 0);
+    let mut tick = tokio::time::interval(POLL_INTERVAL);
     let ended = loop {
         tokio::select! {
             ended = &mut ended => break ended?,
-            // It may end at any time.
-            _ = look.tick() => most = cpu::resident_data(pid).unwrap_or_default().max(most),
+            // The read fails if the command has just exited.
+            _ = tick.tick() => peak = procfs::rss_anon(pid).unwrap_or_default().max(peak),
         }
     };
-    let told = String::from_utf8_lossy(&ended.stderr);
-    anyhow::ensure!(ended.status.success(), "{}: {told}", args.join(" "));
-    Ok((serde_json::from_slice(&ended.stdout)?, most))
+    let stderr = String::from_utf8_lossy(&ended.stderr);
+    anyhow::ensure!(ended.status.success(), "{}: {stderr}", args.join(" "));
+    Ok((serde_json::from_slice(&ended.stdout)?, peak))
 }
 
-/// Into a new cluster. Gives how long the command took.
+/// Restores the backup into a new cluster, and returns the seconds that the command took.
 async fn restore(args: &BackupArgs, backup: &Path) -> anyhow::Result<f64> {
     let local = TemporaryCluster::start(&cluster_options(&args.cluster, false)).await?;
-    let at = backup.to_string_lossy();
-    let began = Instant::now();
-    let (document, _) = understudy(&local.endpoints(), &["restore", &*at]).await?;
-    let seconds = began.elapsed().as_secs_f64();
+    let path = backup.to_string_lossy();
+    let started = Instant::now();
+    let (document, _) = run_command(&local.endpoints(), &["restore", &*path]).await?;
+    let seconds = started.elapsed().as_secs_f64();
     local.stop().await;
     let objects = document["objects"].as_u64().unwrap_or_default();
     anyhow::ensure!(
@@ -251,8 +242,7 @@ fn median(mut all: Vec<f64>) -> f64 {
 
 fn print(args: &BackupArgs, cost: &BackupCost) -> anyhow::Result<()> {
     if args.cluster.is_json() {
-        report!("{}", serde_json::to_string_pretty(cost)?)?;
-        return Ok(());
+        return print_json(cost);
     }
     report!("{}", table(&cost.measured).trim_end())?;
     report!(

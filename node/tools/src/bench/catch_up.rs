@@ -1,11 +1,13 @@
-//! `understudy bench catch-up`: a node is told to end, misses many updates of few objects, and comes back: how long until it
-//! has everything, and how many bytes that took beside the bytes of the records that it missed.
+//! `understudy bench catch-up`: stops a node, updates few objects many times, and restarts the node.
+//!
+//! The result is the time until the node has caught up, and the bytes sent to it compared with the size of the records that it missed.
 
 use super::args::CatchUpArgs;
-use super::keys::{key, value};
-use super::start;
+use super::keys::{key, load_objects};
+use super::{print_json, session_read, start};
+use crate::local_cluster::TemporaryCluster;
 use crate::local_cluster::ready::wait_whole;
-use crate::local_cluster::{TemporaryCluster, bulk_load, http_get};
+use crate::measure::{load::random_value, metrics::scrape};
 use crate::terminal::report;
 use anyhow::Context;
 use rand::SeedableRng;
@@ -18,14 +20,14 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use understudy_client::{Client, Namespace};
 use understudy_proto::shard_of_key::shard_index;
+use understudy_proto::v1::ReadRequest;
 use understudy_proto::v1::objects_client::ObjectsClient;
-use understudy_proto::v1::{Pair, ReadLevel, ReadRequest};
 
 const NAMESPACE: &str = "bench";
-/// Who is away.
-const AWAY: &str = "node-3";
+/// The node that is stopped and has to catch up.
+const STOPPED: &str = "node-3";
 const NODES: u32 = 3;
-const PATIENCE: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 const DEADLINE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Serialize)]
@@ -34,19 +36,19 @@ struct CaughtUp {
     objects: u64,
     value_size: u32,
     updates_per_second: f64,
-    /// Of the records that one copy missed, as they were sent to another one.
+    /// The size of the missed records, as sent to the replica that stayed up.
     record_bytes: u64,
-    /// What was sent to bring the node up to date.
+    /// Bytes sent to bring the node up to date. This and the next two fields split them by method.
     sent_as_deltas: u64,
     sent_as_records: u64,
     sent_as_full_copies: u64,
-    /// The records' bytes, divided by all that was sent.
+    /// `record_bytes` divided by all bytes sent for the catch-up.
     times_fewer: f64,
-    /// From the start of the process, until every shard's last update is read at it.
+    /// The time from the start of the process until the node serves the last update of every shard.
     seconds: f64,
 }
 
-/// Sums over the nodes that stayed.
+/// Bytes sent for replication, summed over the nodes that stayed up.
 #[derive(Clone, Copy, Default)]
 struct Sent {
     records: u64,
@@ -57,29 +59,27 @@ struct Sent {
 pub async fn run(args: &CatchUpArgs) -> anyhow::Result<()> {
     let (mut local, client) = start(&args.cluster, NAMESPACE).await?;
     let namespace = client.namespace(NAMESPACE);
-    let mut rng = ChaCha8Rng::seed_from_u64(1);
-    let rows = (0..args.objects).map(|rank| (key(rank), value(&mut rng, args.value_size)));
-    bulk_load::load(&namespace, rows).await?;
-    wait_whole(&client, NODES, PATIENCE).await?;
+    load_objects(&namespace, args.objects, args.value_size, 1).await?;
+    wait_whole(&client, NODES, TIMEOUT).await?;
 
-    let endpoint = local.named(AWAY)?.endpoint();
-    local.stop_one(AWAY).await?;
+    let endpoint = local.named(STOPPED)?.endpoint();
+    local.stop_one(STOPPED).await?;
     let before = sent(&local).await?;
-    let began = Instant::now();
+    let started = Instant::now();
     update(args, &local).await?;
-    let updating = began.elapsed();
+    let updating = started.elapsed();
     let last = last_of_each_shard(args, &namespace).await?;
-    // The copy that stayed has all of them.
-    settled(&local).await?;
+    // Let the secondary that stayed up receive all records, so that their size is counted in full.
+    wait_idle(&local).await?;
     let missed = sent(&local).await?;
 
-    let began = Instant::now();
-    local.restart(AWAY)?;
-    for (key, token) in last {
-        until_read(&endpoint, key, token).await?;
+    let started = Instant::now();
+    local.restart(STOPPED)?;
+    for request in last {
+        wait_readable(&endpoint, request).await?;
     }
-    let seconds = began.elapsed().as_secs_f64();
-    wait_whole(&client, NODES, PATIENCE).await?;
+    let seconds = started.elapsed().as_secs_f64();
+    wait_whole(&client, NODES, TIMEOUT).await?;
     let after = sent(&local).await?;
     drop(local);
     let record_bytes = missed.records - before.records;
@@ -104,7 +104,7 @@ pub async fn run(args: &CatchUpArgs) -> anyhow::Result<()> {
     print(args, &caught_up)
 }
 
-/// Clients with many requests on the way share the updates.
+/// Performs the updates, spread over all clients and their in-flight requests.
 async fn update(args: &CatchUpArgs, local: &TemporaryCluster) -> anyhow::Result<()> {
     let next = Arc::new(AtomicU64::new(0));
     let (updates, objects, size) = (args.updates, args.objects.max(1), args.value_size);
@@ -116,7 +116,7 @@ async fn update(args: &CatchUpArgs, local: &TemporaryCluster) -> anyhow::Result<
             let (namespace, next) = (client.namespace(NAMESPACE), next.clone());
             let seed = u64::from(number) << 32 | u64::from(lane);
             workers.spawn(async move {
-                let value = value(&mut ChaCha8Rng::seed_from_u64(seed), size);
+                let value = random_value(&mut ChaCha8Rng::seed_from_u64(seed), size);
                 loop {
                     let at = next.fetch_add(1, Relaxed);
                     if at >= updates {
@@ -134,68 +134,54 @@ async fn update(args: &CatchUpArgs, local: &TemporaryCluster) -> anyhow::Result<
     Ok(())
 }
 
-/// One more update in each shard that has a key, and where it stands.
+/// Writes one more update to each shard that has a key, and returns for each a read that waits for that update.
 async fn last_of_each_shard(
     args: &CatchUpArgs,
     namespace: &Namespace,
-) -> anyhow::Result<Vec<(bytes::Bytes, Pair)>> {
+) -> anyhow::Result<Vec<ReadRequest>> {
     let shards = namespace.route().await?.shard_count();
     let keys = (0..args.objects).map(key);
-    let of_shard: BTreeMap<u32, bytes::Bytes> =
+    let key_by_shard: BTreeMap<u32, bytes::Bytes> =
         keys.map(|key| (shard_index(&key, shards), key)).collect();
     let mut last = Vec::new();
-    for key in of_shard.into_values() {
+    for key in key_by_shard.into_values() {
         let write = namespace.put(key.clone(), "last").deadline(DEADLINE);
-        let written = write.await?;
-        let token = Pair {
-            epoch: written.pair.epoch.0,
-            version: written.pair.version.0,
-        };
-        last.push((key, token));
+        last.push(session_read(NAMESPACE, key, &write.await?, 1_000));
     }
     Ok(last)
 }
 
-/// Until nothing is on its way to the copies any more.
-async fn settled(local: &TemporaryCluster) -> anyhow::Result<()> {
-    let began = Instant::now();
-    let mut known = u64::MAX;
+/// Waits until the nodes have sent no records for a second.
+async fn wait_idle(local: &TemporaryCluster) -> anyhow::Result<()> {
+    let started = Instant::now();
+    let mut previous = u64::MAX;
     loop {
         let now = sent(local).await?.records;
-        if now == known {
+        if now == previous {
             return Ok(());
         }
         anyhow::ensure!(
-            began.elapsed() < PATIENCE,
-            "records are sent without an end"
+            started.elapsed() < TIMEOUT,
+            "timed out waiting for replication to become idle"
         );
-        known = now;
+        previous = now;
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
 
-/// Asks the node itself, which waits until its copy is there.
-async fn until_read(endpoint: &str, key: bytes::Bytes, token: Pair) -> anyhow::Result<()> {
-    let began = Instant::now();
-    let question = ReadRequest {
-        namespace: NAMESPACE.to_string(),
-        keys: vec![key],
-        level: ReadLevel::Session.into(),
-        token: Some(token),
-        deadline_ms: 1_000,
-        refuse_forwarding: true,
-        ..ReadRequest::default()
-    };
+/// Retries the read at the given node until its replica has caught up.
+async fn wait_readable(endpoint: &str, request: ReadRequest) -> anyhow::Result<()> {
+    let started = Instant::now();
     loop {
-        let asked = async {
+        let attempt = async {
             let mut objects = ObjectsClient::connect(endpoint.to_string()).await?;
-            objects.read(question.clone()).await?;
+            objects.read(request.clone()).await?;
             anyhow::Ok(())
         };
-        match asked.await {
+        match attempt.await {
             Ok(()) => return Ok(()),
-            Err(error) if began.elapsed() > PATIENCE => {
-                return Err(error).context("the node that was away does not catch up");
+            Err(error) if started.elapsed() > TIMEOUT => {
+                return Err(error).context("the restarted node did not catch up in time");
             }
             Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
         }
@@ -203,25 +189,24 @@ async fn until_read(endpoint: &str, key: bytes::Bytes, token: Pair) -> anyhow::R
 }
 
 async fn sent(local: &TemporaryCluster) -> anyhow::Result<Sent> {
-    let mut sum = Sent::default();
-    for member in local.node_members().filter(|member| member.name != AWAY) {
-        let (_, text) = http_get(member.ports.admin, "/metrics").await?;
-        let of = |name: &str| {
-            let line = text.lines().find_map(|line| line.strip_prefix(name))?;
-            line.trim().parse::<u64>().ok()
-        };
-        let of = |name: &str| of(name).with_context(|| format!("{} has no {name}", member.name));
-        sum.records += of("understudy_sent_record_bytes_total ")?;
-        sum.deltas += of("understudy_sent_delta_bytes_total ")?;
-        sum.full_copies += of("understudy_sent_full_copy_bytes_total ")?;
-    }
-    Ok(sum)
+    let nodes = local.node_members().filter(|node| node.name != STOPPED);
+    let ports: Vec<u16> = nodes.map(|node| node.ports.admin).collect();
+    let names = [
+        "understudy_sent_record_bytes_total",
+        "understudy_sent_delta_bytes_total",
+        "understudy_sent_full_copy_bytes_total",
+    ];
+    let [records, deltas, full_copies] = scrape(&ports, names).await?.map(|bytes| bytes as u64);
+    Ok(Sent {
+        records,
+        deltas,
+        full_copies,
+    })
 }
 
 fn print(args: &CatchUpArgs, caught_up: &CaughtUp) -> anyhow::Result<()> {
     if args.cluster.is_json() {
-        report!("{}", serde_json::to_string_pretty(caught_up)?)?;
-        return Ok(());
+        return print_json(caught_up);
     }
     report!(
         "{} updates of {} objects of {} B missed, at {:.0}/s",

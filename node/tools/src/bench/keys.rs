@@ -1,10 +1,14 @@
-//! Which keys a load touches: uniform, or zipfian as in YCSB. Seeded.
+//! Generates the keys of a load from a seed, with a uniform or a zipfian distribution as in YCSB.
 //!
-//! Zipfian ranks are scattered over the key space, so that hot keys are spread over the shards as a hash would spread them.
+//! Ranks are scattered over the key space, so that hot keys are spread over the shards.
 
 use super::args::{Distribution, Workload};
+use crate::local_cluster::bulk_load;
+use crate::measure::load::random_value;
 use bytes::Bytes;
-use rand::{Rng, RngExt};
+use rand::{Rng, RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+use understudy_client::Namespace;
 
 #[derive(Clone, Debug)]
 pub struct Keys {
@@ -33,7 +37,7 @@ impl Keys {
     }
 }
 
-/// The key of a rank: all different, since the scattering is a permutation of the 64-bit numbers.
+/// Returns the key of a rank. Keys are distinct, because `scatter` is a permutation of the 64-bit integers.
 pub fn key(rank: u64) -> Bytes {
     format!("key-{:016x}", scatter(rank)).into()
 }
@@ -46,14 +50,19 @@ fn scatter(mut number: u64) -> u64 {
     number ^ (number >> 31)
 }
 
-/// A value of this size that does not compress to nothing.
-pub fn value(rng: &mut impl Rng, bytes: u32) -> Bytes {
-    let mut value = vec![0; bytes as usize];
-    rng.fill_bytes(&mut value);
-    value.into()
+/// Bulk-loads the keys of the ranks `0..count` with random values.
+pub async fn load_objects(
+    namespace: &Namespace,
+    count: u64,
+    value_size: u32,
+    seed: u64,
+) -> anyhow::Result<()> {
+    let mut rng = ChaCha8Rng::seed_from_u64(seed);
+    let rows = (0..count).map(|rank| (key(rank), random_value(&mut rng, value_size)));
+    bulk_load::load(namespace, rows).await.map(drop)
 }
 
-/// Gray and others, "Quickly generating billion-record synthetic databases", as YCSB uses it.
+/// The zipfian generator of Gray et al., "Quickly generating billion-record synthetic databases", as used by YCSB.
 #[derive(Clone, Debug)]
 struct Zipf {
     count: u64,
@@ -64,7 +73,7 @@ struct Zipf {
 }
 
 impl Zipf {
-    /// theta strictly between 0 and 1; at 1 the formulas divide by zero.
+    /// Clamps `theta` to lie strictly between 0 and 1. At 1 the formulas would divide by zero.
     fn new(count: u64, theta: f64) -> Zipf {
         let theta = theta.clamp(0.01, 0.999);
         let zeta = |count: u64| -> f64 { (1..=count).map(|i| (i as f64).powf(-theta)).sum() };
@@ -95,18 +104,16 @@ impl Zipf {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rand::SeedableRng;
-    use rand_chacha::ChaCha8Rng;
 
     #[test]
-    fn zipfian_ranks_fall_off_as_they_should() {
+    fn zipfian_ranks_have_the_expected_frequencies() {
         let zipf = Zipf::new(1_000, 0.99);
         let mut rng = ChaCha8Rng::seed_from_u64(5);
         let mut hits = vec![0_u32; 1_000];
         for _ in 0..200_000 {
             hits[zipf.draw(&mut rng) as usize] += 1;
         }
-        // The first has 1/zeta(1000, 0.99) = 12.9 % of the draws and the second 2^-0.99 of that.
+        // Rank 0 gets 1/zeta(1000, 0.99) = 12.9 % of the draws, and rank 1 gets 2^-0.99 of that.
         assert!((25_000..26_700).contains(&hits[0]), "{}", hits[0]);
         assert!((12_400..13_700).contains(&hits[1]), "{}", hits[1]);
         assert!(hits[900] > 0 && hits[900] < 200, "{}", hits[900]);

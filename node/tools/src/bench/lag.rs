@@ -1,42 +1,41 @@
-//! `understudy bench lag`: how far the other copies are behind an acknowledgement: a write is acknowledged by its primary, and at
-//! that moment each secondary is asked itself for a session that saw it. The answer comes when the copy has it.
+//! `understudy bench lag`: measures replication lag.
+//!
+//! As soon as the primary acknowledges a probe write, each secondary gets a session read for that write. A secondary responds once its
+//! replica has the write.
 
 use super::args::LagArgs;
-use super::keys::value;
-use super::load;
-use super::measured::{Latency, histogram, micros};
-use super::start;
+use super::measured::Latency;
+use super::{load, print_json, session_read, start};
+use crate::measure::load::{Latencies, Window, random_value};
 use crate::terminal::report;
 use anyhow::Context;
-use hdrhistogram::Histogram;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
-use understudy_client::{Client, Written};
+use understudy_client::Client;
 use understudy_proto::v1::objects_client::ObjectsClient;
-use understudy_proto::v1::{Pair, ReadLevel, ReadRequest};
 
-/// Between two writes that are looked at.
-const EVERY: Duration = Duration::from_millis(5);
-const LOOK_LIMIT: Duration = Duration::from_secs(10);
-/// Seconds of the measurement of the peak.
+/// The interval between probe writes.
+const PROBE_INTERVAL: Duration = Duration::from_millis(5);
+const READ_DEADLINE_MS: u32 = 10_000;
+/// The duration of the load that measures peak throughput.
 const PEAK_SECONDS: f64 = 5.0;
 
 type Objects = ObjectsClient<tonic::transport::Channel>;
 
 #[derive(Debug, Serialize)]
 struct Lag {
-    /// Of the closed loop with the same clients; none: the rate was given.
+    /// Closed-loop throughput with the same clients, or `None` if `--rate` was given.
     peak_per_second: Option<f64>,
-    /// Of the writes that went on meanwhile.
+    /// The target rate of the background writes. `per_second` is the rate achieved.
     rate: f64,
     per_second: f64,
-    /// From the acknowledgement until a secondary had answered; the way there and back is in it.
+    /// The time from the acknowledgement to a secondary's response, including the read's round trip.
     lag: Latency,
-    /// The same question when the copy has it already: what of the lag is the way there and back.
+    /// The round trip alone: the same read, repeated when the replica already has the write.
     way: Latency,
 }
 
@@ -52,22 +51,19 @@ pub async fn run(args: &LagArgs) -> anyhow::Result<()> {
         peak_per_second = Some(measured.per_second);
         workload.rate = Some(measured.per_second / 2.0);
     }
-    let begin = Instant::now() + workload.warm_up();
-    let end = begin + workload.duration();
-    let looked = look(&client, args, begin, end);
-    let (measured, looked) = tokio::join!(load::run(&endpoints, &[], &workload), looked);
-    let (measured, (lag, way)) = (measured?, looked?);
+    let probes = probe(&client, args, Window::open(workload.timing()));
+    let (measured, probes) = tokio::join!(load::run(&endpoints, &[], &workload), probes);
+    let (measured, (lag, round_trip)) = (measured?, probes?);
     drop(local);
     let lag = Lag {
         peak_per_second,
         rate: workload.rate.unwrap_or_default(),
         per_second: measured.per_second,
         lag: Latency::of(&lag),
-        way: Latency::of(&way),
+        way: Latency::of(&round_trip),
     };
     if args.cluster.is_json() {
-        report!("{}", serde_json::to_string_pretty(&lag)?)?;
-        return Ok(());
+        return print_json(&lag);
     }
     if let Some(peak) = lag.peak_per_second {
         report!("peak {peak:.0} writes/s; half of it goes on meanwhile")?;
@@ -92,13 +88,12 @@ pub async fn run(args: &LagArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Writes now and then, and looks at every other copy.
-async fn look(
+/// Writes a probe at regular intervals and reads it at every secondary. Returns the lags and the round-trip times.
+async fn probe(
     client: &Client,
     args: &LagArgs,
-    begin: Instant,
-    end: Instant,
-) -> anyhow::Result<(Histogram<u64>, Histogram<u64>)> {
+    window: Window,
+) -> anyhow::Result<(Latencies, Latencies)> {
     let name = &args.workload.namespace;
     let namespace = client.namespace(name);
     let shards = client.cluster().shards(Some(name)).await?.shards;
@@ -107,10 +102,10 @@ async fn look(
         let endpoint = format!("http://{}", node.inside_address);
         nodes.insert(node.node, ObjectsClient::connect(endpoint).await?);
     }
-    let value = value(&mut ChaCha8Rng::seed_from_u64(3), args.workload.value_size);
-    let (mut lag, mut way) = (histogram(), histogram());
-    tokio::time::sleep_until(begin).await;
-    let mut next = begin;
+    let value = random_value(&mut ChaCha8Rng::seed_from_u64(3), args.workload.value_size);
+    let (mut lag, mut round_trip) = (Latencies::default(), Latencies::default());
+    let (mut next, end) = (Instant::from(window.from), Instant::from(window.to));
+    tokio::time::sleep_until(next).await;
     for rank in 0u64.. {
         if Instant::now() >= end {
             break;
@@ -121,43 +116,25 @@ async fn look(
         let shard =
             understudy_proto::shard_of_key::shard_index(key.as_bytes(), shards.len() as u32);
         let shard = shards.iter().find(|s| s.index == shard);
-        let others = shard.context("a shard is missing")?.secondaries.iter();
-        let asked = others.filter_map(|node| nodes.get(node)).map(|objects| {
-            let question = question(name, &key, &written);
-            async {
-                ask(objects.clone(), question.clone()).await?;
-                let took = acknowledged.elapsed();
-                let again = Instant::now();
-                ask(objects.clone(), question).await?;
-                anyhow::Ok((took, again.elapsed()))
-            }
-        });
-        for (took, again) in futures::future::try_join_all(asked).await? {
-            lag.saturating_record(micros(took));
-            way.saturating_record(micros(again));
+        let secondaries = shard.context("a shard is missing")?.secondaries.iter();
+        let reads = secondaries
+            .filter_map(|node| nodes.get(node))
+            .map(|objects| {
+                let request = session_read(name, key.clone().into(), &written, READ_DEADLINE_MS);
+                async {
+                    objects.clone().read(request.clone()).await?;
+                    let took = acknowledged.elapsed();
+                    let again = Instant::now();
+                    objects.clone().read(request).await?;
+                    anyhow::Ok((took, again.elapsed()))
+                }
+            });
+        for (took, again) in futures::future::try_join_all(reads).await? {
+            lag.record(took);
+            round_trip.record(again);
         }
-        next = Instant::now().max(next + EVERY);
+        next = Instant::now().max(next + PROBE_INTERVAL);
         tokio::time::sleep_until(next).await;
     }
-    Ok((lag, way))
-}
-
-fn question(namespace: &str, key: &str, written: &Written) -> ReadRequest {
-    ReadRequest {
-        namespace: namespace.to_string(),
-        keys: vec![key.to_string().into()],
-        level: ReadLevel::Session.into(),
-        token: Some(Pair {
-            epoch: written.pair.epoch.0,
-            version: written.pair.version.0,
-        }),
-        deadline_ms: LOOK_LIMIT.as_millis() as u32,
-        refuse_forwarding: true,
-        ..ReadRequest::default()
-    }
-}
-
-async fn ask(mut objects: Objects, question: ReadRequest) -> anyhow::Result<()> {
-    objects.read(question).await?;
-    Ok(())
+    Ok((lag, round_trip))
 }

@@ -1,13 +1,9 @@
-//! What a load gave: throughput, percentiles, CPU time. One line for people, one document for programs.
+//! The result of a load (throughput, latency percentiles and CPU time), and its output as a table or as JSON.
 
 use super::args::Workload;
+use crate::measure::load::Latencies;
 use crate::terminal::report;
-use hdrhistogram::Histogram;
 use serde::Serialize;
-use std::time::Duration;
-
-/// The longest latency that is told apart: an hour.
-const LONGEST_US: u64 = 3_600_000_000;
 
 /// Latencies in microseconds.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -21,7 +17,8 @@ pub struct Latency {
 }
 
 impl Latency {
-    pub fn of(histogram: &Histogram<u64>) -> Latency {
+    pub fn of(latencies: &Latencies) -> Latency {
+        let histogram = latencies.histogram();
         Latency {
             count: histogram.len(),
             mean_us: (histogram.mean() * 10.0).round() / 10.0,
@@ -39,32 +36,27 @@ pub struct Measured {
     pub name: String,
     pub clients: u32,
     pub in_flight: u32,
-    /// The rate that was asked for; none: a closed loop.
+    /// The requested rate, or `None` for a closed loop.
     pub rate: Option<f64>,
     pub seconds: f64,
     pub operations: u64,
     pub per_second: f64,
     pub latency: Latency,
-    /// The same for puts and for gets alone, where there were both.
+    /// The latency of puts alone, if the load had both puts and gets. `gets` is its counterpart.
     pub puts: Option<Latency>,
     pub gets: Option<Latency>,
     /// Operations that certainly did not run.
     pub failed: u64,
-    /// Writes whose outcome nobody was told.
+    /// Writes whose outcome is unknown to the client.
     pub unknown: u64,
-    /// Of all measured server processes together.
+    /// CPU time summed over all measured server processes.
     pub server_cpu_us_per_operation: Option<f64>,
 }
 
 impl Measured {
-    /// Of what the store is compared with: a closed loop of one kind of operation, and none fails.
-    pub fn of_floor(
-        name: &str,
-        workload: &Workload,
-        operations: u64,
-        latency: &Histogram<u64>,
-    ) -> Measured {
-        let seconds = workload.duration().as_secs_f64();
+    /// Returns the result of a closed loop with one kind of operation and no errors.
+    pub fn new(name: &str, workload: &Workload, latency: &Latencies) -> Measured {
+        let (seconds, operations) = (workload.timing().measured.as_secs_f64(), latency.count());
         Measured {
             name: name.to_string(),
             clients: workload.clients,
@@ -84,15 +76,14 @@ impl Measured {
 
     pub fn print(&self, json: bool) -> anyhow::Result<()> {
         if json {
-            report!("{}", serde_json::to_string_pretty(self)?)?;
-        } else {
-            report!("{}", table(std::slice::from_ref(self)).trim_end())?;
+            return super::print_json(self);
         }
+        report!("{}", table(std::slice::from_ref(self)).trim_end())?;
         Ok(())
     }
 }
 
-/// One line for each.
+/// Formats the results as a table with one line per load.
 pub fn table(all: &[Measured]) -> String {
     let mut text = format!(
         "{:<28} {:>11} {:>9} {:>9} {:>9} {:>9} {:>11} {:>7} {:>7}\n",
@@ -110,8 +101,8 @@ pub fn table(all: &[Measured]) -> String {
         text.push_str(&line(&measured.name, measured, &measured.latency));
         for (name, latency) in [("  puts", &measured.puts), ("  gets", &measured.gets)] {
             if let Some(latency) = latency {
-                let blank = percentiles(latency);
-                text.push_str(&format!("{name:<28} {:>11} {blank}\n", ""));
+                let columns = percentiles(latency);
+                text.push_str(&format!("{name:<28} {:>11} {columns}\n", ""));
             }
         }
     }
@@ -141,32 +132,27 @@ fn percentiles(latency: &Latency) -> String {
     )
 }
 
-/// Latencies to a thousandth, up to an hour: `saturating_record` cuts off what is longer.
-pub fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, LONGEST_US, 3).expect("the bounds are in order")
-}
-
-pub fn micros(elapsed: Duration) -> u64 {
-    elapsed.as_micros() as u64
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::time::Duration;
 
     #[test]
-    fn latencies_of_all_sizes_are_told_as_they_were() {
-        let mut histogram = histogram();
+    fn latencies_of_all_sizes_are_accurate_to_a_thousandth() {
+        let mut histogram = Latencies::default();
         for ms in [1, 20, 150, 30_000] {
-            histogram.saturating_record(micros(Duration::from_millis(ms)));
+            histogram.record(Duration::from_millis(ms));
         }
         let latency = Latency::of(&histogram);
-        for (told, was) in [
+        for (reported, actual) in [
             (latency.p50_us, 20_000),
             (latency.p99_us, 30_000_000),
             (latency.max_us, 30_000_000),
         ] {
-            assert!(told.abs_diff(was) <= was / 1_000, "{told} for {was}");
+            assert!(
+                reported.abs_diff(actual) <= actual / 1_000,
+                "{reported} for {actual}"
+            );
         }
     }
 }

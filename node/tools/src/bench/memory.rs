@@ -1,19 +1,16 @@
-//! `understudy bench memory`: what a node keeps in memory after many objects were loaded.
+//! `understudy bench memory`: measures the nodes' resident memory before and after loading many objects.
 
 use super::args::MemoryArgs;
-use super::cpu;
-use super::keys::{key, value};
-use super::start;
-use crate::local_cluster::bulk_load;
+use super::keys::load_objects;
+use super::{print_json, start};
 use crate::local_cluster::ready::wait_whole;
+use crate::measure::procfs;
 use crate::terminal::report;
-use rand::SeedableRng;
-use rand_chacha::ChaCha8Rng;
 use serde::Serialize;
 use std::time::{Duration, Instant};
 
 const NAMESPACE: &str = "bench";
-/// The copies follow the primary; then the write buffers and caches are as they will stay.
+/// The time for the secondaries to catch up, and for write buffers and caches to reach their steady size.
 const SETTLE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Serialize)]
@@ -22,21 +19,25 @@ struct Memory {
     value_size: u32,
     load_seconds: f64,
     objects_per_second: f64,
-    /// Before the load, one for each node.
+    /// The resident memory of each node before the load.
     nodes_empty_bytes: Vec<u64>,
     nodes_loaded_bytes: Vec<u64>,
-    /// The largest node's, above its empty start, divided by the objects, of which each node has a copy.
+    /// The largest loaded node minus the smallest empty node, divided by the objects. Every node has a replica of every object.
     bytes_per_object: f64,
 }
 
 pub async fn run(args: &MemoryArgs) -> anyhow::Result<()> {
     let (local, client) = start(&args.cluster, NAMESPACE).await?;
     let empty = resident(&local.node_pids())?;
-    let mut rng = ChaCha8Rng::seed_from_u64(1);
-    let rows = (0..args.objects).map(|rank| (key(rank), value(&mut rng, args.value_size)));
-    let began = Instant::now();
-    bulk_load::load(&client.namespace(NAMESPACE), rows).await?;
-    let load_seconds = began.elapsed().as_secs_f64();
+    let started = Instant::now();
+    load_objects(
+        &client.namespace(NAMESPACE),
+        args.objects,
+        args.value_size,
+        1,
+    )
+    .await?;
+    let load_seconds = started.elapsed().as_secs_f64();
     tokio::time::sleep(SETTLE).await;
     wait_whole(&client, 3, Duration::from_secs(60)).await?;
     let loaded = resident(&local.node_pids())?;
@@ -53,8 +54,7 @@ pub async fn run(args: &MemoryArgs) -> anyhow::Result<()> {
         nodes_loaded_bytes: loaded,
     };
     if args.cluster.is_json() {
-        report!("{}", serde_json::to_string_pretty(&memory)?)?;
-        return Ok(());
+        return print_json(&memory);
     }
     report!(
         "{} objects of {} B loaded in {:.1} s ({:.0}/s)",
@@ -70,7 +70,7 @@ pub async fn run(args: &MemoryArgs) -> anyhow::Result<()> {
 }
 
 fn resident(pids: &[u32]) -> anyhow::Result<Vec<u64>> {
-    pids.iter().map(|pid| cpu::resident(*pid)).collect()
+    pids.iter().map(|pid| procfs::rss(*pid)).collect()
 }
 
 fn mebibytes(bytes: &[u64]) -> String {

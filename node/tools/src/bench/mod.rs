@@ -1,14 +1,12 @@
-//! `understudy bench`: a load generator, and measurements that are made of it.
+//! `understudy bench`: a load generator and the benchmarks built on it.
 //!
-//! Without `--endpoints` it starts a cluster of its own: three managers and three nodes as processes on this machine.
-//! Every run is bounded in time; figures without the machine and the command that gave them mean nothing, so the command
-//! is part of the result.
+//! Without `--endpoints`, the command starts a temporary cluster of three managers and three nodes on this machine. Every run is bounded in
+//! time. A figure is meaningful only together with the machine and the command that produced it.
 
 mod args;
 mod backup;
 mod catch_up;
 mod costs;
-mod cpu;
 mod failover;
 mod floor;
 mod keys;
@@ -24,19 +22,20 @@ pub use args::Args;
 
 use crate::local_cluster::ready::{START_LIMIT, patient_client, wait_whole};
 use crate::local_cluster::{ClusterOptions, TemporaryCluster};
-use crate::terminal::note;
+use crate::terminal::{note, report};
 use anyhow::Context;
 use args::{ClusterArgs, Kind, LoadArgs};
 use futures::future::LocalBoxFuture;
-use understudy_client::Client;
+use understudy_client::{Client, Written};
 use understudy_proto::failure::Reason;
-use understudy_proto::v1::NamespacePolicy;
 use understudy_proto::v1::namespace_policy::Mode;
+use understudy_proto::v1::{NamespacePolicy, Pair, ReadLevel, ReadRequest};
 
 const MANAGERS: u16 = 3;
 const NODES: u16 = 3;
 
-/// Boxed, so that the load is compiled here, for speed, and not as part of the command line, for size.
+/// Runs a benchmark. The future is boxed so that it is compiled in this package, which is optimised for speed, and not in the command
+/// line's package, which is optimised for size.
 pub fn run(args: &Args) -> LocalBoxFuture<'_, anyhow::Result<()>> {
     Box::pin(measure(args))
 }
@@ -64,12 +63,12 @@ async fn load(args: &LoadArgs) -> anyhow::Result<()> {
     let (endpoints, pids, local) = match &args.endpoints {
         Some(endpoints) => {
             let client = patient_client(endpoints.clone()).await?;
-            make_namespaces(&client, &args.cluster, &namespaces).await?;
+            create_namespaces(&client, &args.cluster, &namespaces).await?;
             (endpoints.clone(), args.pids.clone(), None)
         }
         None => {
             let (local, client) = start(&args.cluster, &namespaces[0]).await?;
-            make_namespaces(&client, &args.cluster, &namespaces[1..]).await?;
+            create_namespaces(&client, &args.cluster, &namespaces[1..]).await?;
             wait_whole(&client, u32::from(NODES), START_LIMIT).await?;
             (local.endpoints(), local.pids(), Some(local))
         }
@@ -79,23 +78,23 @@ async fn load(args: &LoadArgs) -> anyhow::Result<()> {
     measured?.print(args.cluster.is_json())
 }
 
-async fn make_namespaces(
+async fn create_namespaces(
     client: &Client,
     args: &ClusterArgs,
     names: &[String],
 ) -> anyhow::Result<()> {
     for name in names {
-        make_namespace(client, args, name).await?;
+        create_namespace(client, args, name).await?;
     }
     Ok(())
 }
 
-/// Starts a cluster of our own and makes the namespace. Gives it when every shard has all its copies.
+/// Starts a temporary cluster, creates the namespace, and waits until every shard has all its replicas.
 async fn start(args: &ClusterArgs, namespace: &str) -> anyhow::Result<(TemporaryCluster, Client)> {
     start_with(args, namespace, false).await
 }
 
-/// The same, with an agent that starts the nodes where one is wanted.
+/// Like [`start`]. If `agent` is true, an agent starts the nodes.
 async fn start_with(
     args: &ClusterArgs,
     namespace: &str,
@@ -106,7 +105,7 @@ async fn start_with(
         note!("the data are kept in {}", local.folder().display());
     }
     let client = patient_client(local.endpoints()).await?;
-    make_namespace(&client, args, namespace).await?;
+    create_namespace(&client, args, namespace).await?;
     wait_whole(&client, u32::from(NODES), START_LIMIT).await?;
     Ok((local, client))
 }
@@ -122,8 +121,8 @@ fn cluster_options(args: &ClusterArgs, agent: bool) -> ClusterOptions {
     }
 }
 
-/// One that exists stays as it is.
-async fn make_namespace(client: &Client, args: &ClusterArgs, name: &str) -> anyhow::Result<()> {
+/// Creates the namespace. An existing namespace is left unchanged.
+async fn create_namespace(client: &Client, args: &ClusterArgs, name: &str) -> anyhow::Result<()> {
     let policy = NamespacePolicy {
         mode: match args.in_sync {
             true => Mode::InSync.into(),
@@ -139,7 +138,31 @@ async fn make_namespace(client: &Client, args: &ClusterArgs, name: &str) -> anyh
         {
             Ok(())
         }
-        Err(error) => Err(error).with_context(|| format!("the namespace {name}")),
+        Err(error) => Err(error).with_context(|| format!("cannot create namespace {name}")),
         Ok(_) => Ok(()),
     }
+}
+
+/// Builds a read that the receiving node serves from its own replica, as soon as that replica has applied `written`.
+fn session_read(
+    namespace: &str,
+    key: bytes::Bytes,
+    written: &Written,
+    deadline_ms: u32,
+) -> ReadRequest {
+    let (epoch, version) = (written.pair.epoch.0, written.pair.version.0);
+    ReadRequest {
+        namespace: namespace.to_string(),
+        keys: vec![key],
+        level: ReadLevel::Session.into(),
+        token: Some(Pair { epoch, version }),
+        deadline_ms,
+        refuse_forwarding: true,
+        ..ReadRequest::default()
+    }
+}
+
+fn print_json(result: &impl serde::Serialize) -> anyhow::Result<()> {
+    report!("{}", serde_json::to_string_pretty(result)?)?;
+    Ok(())
 }

@@ -1,18 +1,17 @@
-//! `understudy bench tls`: what encryption costs the servers, beside plain text in one run.
+//! `understudy bench tls`: compares the servers' CPU time per operation with TLS and in plain text.
 //!
-//! Two clusters of our own run side by side, and the same load goes to one after the other in turn, so that both meet the same
-//! machine. What counts is the CPU time of all servers for each operation.
+//! Two temporary clusters run side by side. The same load alternates between them, so that both see the same machine conditions.
 
 use super::args::{TlsArgs, Workload};
 use super::measured::{Measured, table};
-use super::{MANAGERS, NODES, load, make_namespace};
+use super::{MANAGERS, NODES, create_namespace, load, print_json};
 use crate::local_cluster::ready::{START_LIMIT, wait_whole};
 use crate::local_cluster::{LocalCluster, Member, Shape};
+use crate::measure::temp_dir;
 use crate::terminal::report;
 use anyhow::Context;
 use serde::Serialize;
 use std::path::Path;
-use tempfile::TempDir;
 use understudy_client::{Client, Settings};
 use understudy_ports::tls::{Authority, CertificateRequest, Files, Role, Tls};
 
@@ -21,7 +20,7 @@ struct Compared {
     measured: Vec<Measured>,
     plain_cpu_us_per_operation: f64,
     tls_cpu_us_per_operation: f64,
-    /// How much more the second is, in per cent of the first.
+    /// The extra CPU time with TLS, as a percentage of the plain-text time.
     more_cpu_percent: f64,
 }
 
@@ -33,17 +32,11 @@ struct BenchCluster {
 }
 
 pub async fn run(args: &TlsArgs) -> anyhow::Result<()> {
-    let folder = match &args.cluster.data_dir {
-        None => TempDir::with_prefix("understudy-")?,
-        Some(parent) => {
-            std::fs::create_dir_all(parent)?;
-            TempDir::with_prefix_in("understudy-", parent)?
-        }
-    };
-    let tls = certificates(&folder.path().join("certs")).map_err(anyhow::Error::msg)?;
+    let dir = temp_dir("understudy-", args.cluster.data_dir.as_deref())?;
+    let tls = certificates(&dir.path().join("certs")).map_err(anyhow::Error::msg)?;
     let mut sides = [
-        start(args, folder.path(), "plain", None).await?,
-        start(args, folder.path(), "tls", Some(tls)).await?,
+        start(args, dir.path(), "plain", None).await?,
+        start(args, dir.path(), "tls", Some(tls)).await?,
     ];
     let mut measured = Vec::new();
     for round in 1..=args.rounds {
@@ -58,47 +51,47 @@ pub async fn run(args: &TlsArgs) -> anyhow::Result<()> {
             let name = format!("{} {round}", side.name);
             measured.push(Measured { name, ..run });
         }
-        // Whoever went first has the second turn next.
+        // Alternate which cluster goes first.
         sides.reverse();
     }
     for side in sides {
         side.cluster.stop().await;
     }
     if args.cluster.keep {
-        let _ = folder.keep();
+        let _ = dir.keep();
     }
     print(args, measured)
 }
 
-/// A CA, and one certificate for every process and client of this machine.
-fn certificates(folder: &Path) -> Result<Tls, String> {
-    Authority::create(folder, 1)?;
-    let wanted = CertificateRequest {
+/// Creates a CA and one certificate that all processes and clients share.
+fn certificates(dir: &Path) -> Result<Tls, String> {
+    Authority::create(dir, 1)?;
+    let request = CertificateRequest {
         name: "bench".to_string(),
-        // Its clients make a namespace.
+        // The clients need the admin role to create a namespace.
         roles: vec![Role::Manager, Role::Node, Role::Admin],
-        // Each node has to find its name.
+        // Each node requires its own name in the certificate.
         hosts: ["127.0.0.1", "node-1", "node-2", "node-3"]
             .map(String::from)
             .to_vec(),
         days: 1,
         renew: false,
     };
-    Authority::open(folder)?.issue(wanted)?;
-    Tls::load(Files::beside(folder.join("bench.crt")))
+    Authority::open(dir)?.issue(request)?;
+    Tls::load(Files::beside(dir.join("bench.crt")))
 }
 
 async fn start(
     args: &TlsArgs,
-    folder: &Path,
+    dir: &Path,
     name: &'static str,
     tls: Option<Tls>,
 ) -> anyhow::Result<BenchCluster> {
-    let mut shape = Shape::new(MANAGERS, NODES, folder.join(name));
+    let mut shape = Shape::new(MANAGERS, NODES, dir.join(name));
     shape.port_base = match (args.cluster.port_base, &tls) {
         (0, _) => 0,
         (base, None) => base,
-        // Behind those of the first cluster.
+        // The TLS cluster's ports follow those of the plain one.
         (base, Some(_)) => base.saturating_add(10 * (MANAGERS + NODES)),
     };
     shape.tls = tls.clone();
@@ -110,7 +103,7 @@ async fn start(
         ..Settings::default()
     };
     let client = Client::connect_with(cluster.endpoints(), settings).await?;
-    make_namespace(&client, &args.cluster, &args.workload.namespace).await?;
+    create_namespace(&client, &args.cluster, &args.workload.namespace).await?;
     wait_whole(&client, u32::from(NODES), START_LIMIT).await?;
     let workload = Workload {
         tls,
@@ -123,16 +116,16 @@ async fn start(
     })
 }
 
-/// Over all rounds of one side.
+/// Returns one cluster's CPU time per operation over all rounds.
 fn cpu(measured: &[Measured], name: &str) -> anyhow::Result<f64> {
-    let of_side = measured.iter().filter(|run| run.name.starts_with(name));
+    let runs = measured.iter().filter(|run| run.name.starts_with(name));
     let (mut used, mut operations) = (0.0, 0);
-    for run in of_side {
+    for run in runs {
         let each = run.server_cpu_us_per_operation;
         used += each.context("no CPU time was measured")? * run.operations as f64;
         operations += run.operations;
     }
-    anyhow::ensure!(operations > 0, "nothing was answered");
+    anyhow::ensure!(operations > 0, "no operation succeeded");
     Ok(used / operations as f64)
 }
 
@@ -145,8 +138,7 @@ fn print(args: &TlsArgs, measured: Vec<Measured>) -> anyhow::Result<()> {
         more_cpu_percent: (tls / plain - 1.0) * 100.0,
     };
     if args.cluster.is_json() {
-        report!("{}", serde_json::to_string_pretty(&compared)?)?;
-        return Ok(());
+        return print_json(&compared);
     }
     report!("{}", table(&compared.measured).trim_end())?;
     let more = compared.more_cpu_percent;

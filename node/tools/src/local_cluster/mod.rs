@@ -28,11 +28,11 @@ pub mod throttle;
 pub use agent::LocalAgent;
 pub use http::{http_get, http_get_over};
 pub use member::{Member, MemberRole, in_background};
-pub use ports::Ports;
+pub use ports::{Ports, free_ports};
 pub use temporary::{ClusterOptions, TemporaryCluster};
 
 use member::give_flags;
-use ports::{free_ports, ports_from};
+use ports::ports_from;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fmt;
 use std::net::{Ipv4Addr, TcpListener};

@@ -44,7 +44,7 @@ pub(super) fn ports_from(base: u16, index: usize) -> Result<Ports, ClusterError>
 const FREE_FROM: u16 = 20_000;
 const FREE_TO: u16 = 32_000;
 
-pub(super) fn free_ports(count: usize) -> Result<Vec<Ports>, ClusterError> {
+pub fn free_ports(count: usize) -> Result<Vec<Ports>, ClusterError> {
     let mut found = Vec::new();
     // Held until all are found, so that no port is found twice.
     let mut held = Vec::new();

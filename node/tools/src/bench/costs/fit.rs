@@ -1,7 +1,7 @@
-//! From measured processor times to the costs of single things: those with which the forecasts of the same loads take as long.
+//! Fits the forecast's unit costs to measured CPU times.
 //!
-//! A forecast counts turns, messages, operations, records and bytes, and each costs something; so the times of some loads are linear
-//! equations for the costs. How often a thread wakes depends a little on the costs themselves, so it is done some times over.
+//! A forecast counts thread iterations (`turn_us`), messages, operations, records and bytes, and each has a unit cost. The CPU time of each
+//! load is therefore a linear equation in the costs. The number of wake-ups depends slightly on the costs, so the fit is repeated.
 
 use super::disk::DiskCosts;
 use super::loads::ALONE;
@@ -10,12 +10,12 @@ use std::fmt;
 use understudy_forecast::scenario::Costs;
 use understudy_forecast::{Forecast, Scenario};
 
-/// Closed: each client has one transaction under way.
+/// A closed-loop load in which each client has one transaction in flight.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Load {
     pub clients: u32,
     pub updates: bool,
-    /// In each transaction.
+    /// Operations per transaction.
     pub operations: u32,
     pub value_bytes: u32,
 }
@@ -24,9 +24,9 @@ pub struct Load {
 pub struct Measured {
     pub load: Load,
     pub per_second: f64,
-    /// Of all nodes, for a transaction.
+    /// CPU time per transaction, summed over the nodes.
     pub cpu_us: f64,
-    /// Of the clients.
+    /// The clients' CPU time per transaction.
     pub client_us: f64,
 }
 
@@ -37,29 +37,29 @@ pub struct Machine {
     pub shards: u32,
 }
 
-/// `turn_us`, `message_us`, `operation_us`, `record_us` and `byte_ns`.
-const UNKNOWN: usize = 5;
-type Row = [f64; UNKNOWN];
+/// The number of fitted costs: `turn_us`, `message_us`, `operation_us`, `record_us` and `byte_ns`.
+const UNKNOWNS: usize = 5;
+type Row = [f64; UNKNOWNS];
 
 const ROUNDS: usize = 3;
 const STEPS: usize = 5_000;
-/// How much the costs so far hold them where the loads say little: so much of an equation each.
+/// The weight, relative to one equation, that pulls each cost towards its default where the loads do not determine it.
 const INERTIA: f64 = 0.005;
-/// Nothing is free, and what costs nothing could not be counted.
-const LEAST: f64 = 0.05;
-/// Some time that a thread may need to wake, to see how many do.
+/// The lower bound of a cost. `counts` divides by the costs, so none may be zero.
+const COST_MIN: f64 = 0.05;
+/// A trial wake-up latency, used to count the wake-ups on a request's path.
 const WAKE_US: f64 = 100.0;
-/// Of a forecast.
+/// The number of transactions that a forecast simulates.
 const TRANSACTIONS: u32 = 800;
 
-/// The costs, and for each load the time that they explain.
+/// Returns the fitted costs, and for each load the CPU time that they predict.
 pub fn fit(
     machine: &Machine,
     measured: &[Measured],
     disk: DiskCosts,
 ) -> anyhow::Result<(Costs, Vec<f64>)> {
-    let usual = scenario("[site.a]")?.costs;
-    // One alone also wakes each time.
+    let defaults = scenario("[site.a]")?.costs;
+    // Single-client loads are left out, because their CPU time includes a wake-up for every request.
     let clients = measured.iter().map(|each| (each.load, each.client_us));
     let clients = clients.filter(|(load, _)| load.operations == 1 && load.clients > 1);
     let clients: Vec<f64> = clients.map(|(_, client_us)| client_us).collect();
@@ -68,24 +68,24 @@ pub fn fit(
         disk_mbyte: disk.mbyte,
         read_ms: disk.read_ms,
         client_us: clients.iter().sum::<f64>() / clients.len().max(1) as f64,
-        ..usual
+        ..defaults
     };
     let times: Vec<f64> = measured.iter().map(|each| each.cpu_us).collect();
-    let start = unknown(&costs);
+    let start = unknowns(&costs);
     let mut rows = Vec::new();
     for _ in 0..ROUNDS {
         let counts = measured
             .iter()
             .map(|each| counts(machine, each.load, &costs));
         rows = counts.collect::<anyhow::Result<Vec<Row>>>()?;
-        set_unknown(&mut costs, solve(&rows, &times, &start));
+        set_unknowns(&mut costs, solve(&rows, &times, &start));
         if let Some(alone) = measured.iter().find(|each| each.load == ALONE) {
             costs.wake_us = wake_us(machine, alone, &costs)?;
         }
     }
-    let solved = unknown(&costs);
+    let solved = unknowns(&costs);
     let explained = rows.iter().map(|row| product(row, &solved)).collect();
-    set_unknown(&mut costs, solved.map(rounded));
+    set_unknowns(&mut costs, solved.map(rounded));
     for value in [
         &mut costs.wake_us,
         &mut costs.client_us,
@@ -98,18 +98,18 @@ pub fn fit(
     Ok((costs, explained))
 }
 
-/// What an answer takes beyond the processor time on its way, for each thread that wakes there.
+/// Returns the wake-up latency: the part of the response time that CPU time does not explain, divided by the wake-ups on the path.
 fn wake_us(machine: &Machine, alone: &Measured, costs: &Costs) -> anyhow::Result<f64> {
-    let takes = |wake_us: f64| -> anyhow::Result<f64> {
+    let latency_us = |wake_us: f64| -> anyhow::Result<f64> {
         let costs = Costs { wake_us, ..*costs };
         Ok(1e6 / forecast(machine, alone.load, &costs)?.transactions_per_s)
     };
-    let without = takes(0.0)?;
-    let wakes = (takes(WAKE_US)? - without) / WAKE_US;
+    let without = latency_us(0.0)?;
+    let wakes = (latency_us(WAKE_US)? - without) / WAKE_US;
     Ok(((1e6 / alone.per_second - without) / wakes).max(0.0))
 }
 
-fn unknown(costs: &Costs) -> Row {
+fn unknowns(costs: &Costs) -> Row {
     [
         costs.turn_us,
         costs.message_us,
@@ -119,7 +119,7 @@ fn unknown(costs: &Costs) -> Row {
     ]
 }
 
-fn set_unknown(costs: &mut Costs, row: Row) {
+fn set_unknowns(costs: &mut Costs, row: Row) {
     let [turn_us, message_us, operation_us, record_us, byte_ns] = row;
     *costs = Costs {
         turn_us,
@@ -138,7 +138,7 @@ fn product(row: &Row, costs: &Row) -> f64 {
         .sum()
 }
 
-/// How often each thing happens in a transaction of this load, bytes in thousands.
+/// Returns how often each costed event occurs per transaction of this load. Bytes are counted in thousands.
 fn counts(machine: &Machine, load: Load, costs: &Costs) -> anyhow::Result<Row> {
     let without_bytes = Costs {
         byte_ns: 0.0,
@@ -156,7 +156,7 @@ fn counts(machine: &Machine, load: Load, costs: &Costs) -> anyhow::Result<Row> {
     let rest = time(&with_bytes, &["transport", "store", "replication"])
         - messages * costs.message_us
         - records * costs.record_us;
-    // A byte takes nanoseconds.
+    // The cost of a byte is in nanoseconds, so this quotient is in thousands of bytes.
     Ok([
         turns,
         messages,
@@ -166,7 +166,7 @@ fn counts(machine: &Machine, load: Load, costs: &Costs) -> anyhow::Result<Row> {
     ])
 }
 
-/// Least squares of the relative errors, with no cost below the least: one cost after the other is set right, again and again.
+/// Minimises the squared relative errors by coordinate descent, keeping every cost at or above `COST_MIN`.
 fn solve(rows: &[Row], times: &[f64], start: &Row) -> Row {
     let weights: Vec<f64> = times
         .iter()
@@ -174,15 +174,15 @@ fn solve(rows: &[Row], times: &[f64], start: &Row) -> Row {
         .collect();
     let mut costs = *start;
     for step in 0..STEPS {
-        let at = step % UNKNOWN;
+        let at = step % UNKNOWNS;
         let inertia = INERTIA / start[at].powi(2);
-        let (mut above, mut below) = (inertia * start[at], inertia);
+        let (mut numerator, mut denominator) = (inertia * start[at], inertia);
         for ((row, time), weight) in rows.iter().zip(times).zip(&weights) {
             let others = product(row, &costs) - row[at] * costs[at];
-            above += weight * row[at] * (time - others);
-            below += weight * row[at].powi(2);
+            numerator += weight * row[at] * (time - others);
+            denominator += weight * row[at].powi(2);
         }
-        costs[at] = (above / below).max(LEAST);
+        costs[at] = (numerator / denominator).max(COST_MIN);
     }
     costs
 }
@@ -232,9 +232,8 @@ mod tests {
     use super::super::loads::LOADS;
     use super::*;
 
-    /// A machine whose costs are known is measured, and comes out.
     #[test]
-    fn the_costs_of_a_forecast_machine_are_found_again() {
+    fn the_fit_recovers_known_costs_from_forecast_loads() {
         let machine = Machine {
             cores: 2,
             in_sync: false,
@@ -250,7 +249,7 @@ mod tests {
             Measured {
                 load,
                 per_second: forecast.transactions_per_s,
-                cpu_us: product(&row, &unknown(&real)),
+                cpu_us: product(&row, &unknowns(&real)),
                 client_us: real.client_us,
             }
         });
@@ -274,7 +273,7 @@ mod tests {
             close(found.record_us, 60.0) && close(found.byte_ns, 2.5) && close(found.wake_us, 40.0),
             "{found}"
         );
-        // What is printed is what a scenario takes.
+        // The printed costs parse as a scenario.
         assert_eq!(
             scenario(&format!("[site.a]\n{found}")).unwrap().costs,
             found

@@ -1,10 +1,10 @@
-//! The loads under which processor time is measured: each asks for more of one thing than the one before.
+//! Runs the loads to which the costs are fitted. The loads vary one factor at a time, so that the costs can be separated.
 
 use super::NAMESPACE;
 use super::fit::{Load, Measured};
-use crate::bench::cpu;
 use crate::local_cluster::TemporaryCluster;
 use crate::local_cluster::bulk_load;
+use crate::measure::procfs;
 use crate::terminal::note;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ const fn load(clients: u32, updates: bool, operations: u32, value_bytes: u32) ->
     }
 }
 
-/// Nobody else asks, so the answer comes as soon as its threads woke.
+/// A single reader on an otherwise idle cluster. Its latency consists of CPU time and thread wake-ups only.
 pub const ALONE: Load = load(1, false, 1, 256);
 
 pub const LOADS: [Load; 7] = [
@@ -36,47 +36,47 @@ pub const LOADS: [Load; 7] = [
     load(12, true, 1, 32 * 1024),
 ];
 
-/// Objects that belong together are in one shard.
+/// The number of key groups. The keys of a group share a tag, which keeps them in one shard.
 const GROUPS: u64 = 500;
-const OBJECTS_EACH: u64 = 20;
+const OBJECTS_PER_GROUP: u64 = 20;
 const WARM_UP: Duration = Duration::from_millis(500);
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// Runs them one after the other, each for so many seconds.
+/// Runs each load for `seconds`, one after the other.
 pub async fn measure(
     local: &TemporaryCluster,
     client: &Client,
     seconds: f64,
 ) -> anyhow::Result<Vec<Measured>> {
     let namespace = client.namespace(NAMESPACE);
-    let rows = (0..GROUPS).flat_map(|group| (0..OBJECTS_EACH).map(move |each| (group, each)));
+    let rows = (0..GROUPS).flat_map(|group| (0..OBJECTS_PER_GROUP).map(move |each| (group, each)));
     let rows = rows.map(|(group, each)| (key(group, each), Bytes::from(vec![b'v'; 256])));
     bulk_load::load(&namespace, rows).await?;
     sleep(WARM_UP).await;
-    let length = Duration::from_secs_f64(seconds);
+    let duration = Duration::from_secs_f64(seconds);
     let pids = local.node_pids();
-    // What nodes do anyhow is no part of a transaction.
-    let before = cpu::used(&pids)?;
-    sleep(length).await;
-    let idle = cpu::used(&pids)?.saturating_sub(before);
+    // The nodes' idle CPU time is subtracted from every load.
+    let before = procfs::cpu_time(&pids)?;
+    sleep(duration).await;
+    let idle = procfs::cpu_time(&pids)?.saturating_sub(before);
     let mut measured = Vec::new();
     for load in LOADS {
         note!("  {load}");
-        measured.push(one(local, load, length, idle).await?);
+        measured.push(measure_load(local, load, duration, idle).await?);
     }
     Ok(measured)
 }
 
-async fn one(
+async fn measure_load(
     local: &TemporaryCluster,
     load: Load,
-    length: Duration,
+    duration: Duration,
     idle: Duration,
 ) -> anyhow::Result<Measured> {
     let done = Arc::new(AtomicU64::new(0));
     let mut workers = JoinSet::new();
     for number in 0..load.clients {
-        // Each with connections of its own, as programs have them.
+        // Each client has its own connections, like a separate application.
         let client = Client::connect(local.endpoints()).await?;
         let worker = Worker {
             namespace: client.namespace(NAMESPACE),
@@ -88,19 +88,19 @@ async fn one(
     }
     sleep(WARM_UP).await;
     let (pids, own) = (local.node_pids(), [std::process::id()]);
-    let (began, first) = (Instant::now(), done.load(Relaxed));
-    let (servers, client) = (cpu::used(&pids)?, cpu::used(&own)?);
+    let (started, first) = (Instant::now(), done.load(Relaxed));
+    let (servers, client) = (procfs::cpu_time(&pids)?, procfs::cpu_time(&own)?);
     tokio::select! {
-        () = sleep(length) => {}
+        () = sleep(duration) => {}
         Some(ended) = workers.join_next() => {
-            // It only ends with an error.
+            // A worker returns only on an error.
             ended??;
         }
     }
-    let (servers_now, client_now) = (cpu::used(&pids)?, cpu::used(&own)?);
+    let (servers_now, client_now) = (procfs::cpu_time(&pids)?, procfs::cpu_time(&own)?);
     let count = done.load(Relaxed) - first;
-    anyhow::ensure!(count > 0, "the load '{load}' was answered nothing");
-    let took = began.elapsed();
+    anyhow::ensure!(count > 0, "no transaction of the load '{load}' completed");
+    let took = started.elapsed();
     let each = |used: Duration| used.as_secs_f64() * 1e6 / count as f64;
     Ok(Measured {
         load,
@@ -110,7 +110,7 @@ async fn one(
     })
 }
 
-/// A client with one transaction at a time.
+/// A client with one transaction in flight.
 struct Worker {
     namespace: Namespace,
     load: Load,

@@ -1,15 +1,14 @@
-//! `understudy bench costs`: what the parts of a server take on this machine, as the table `[costs]` of a scenario for
-//! `understudy forecast`.
+//! `understudy bench costs`: measures this machine, and prints the `[costs]` table of a scenario for `understudy forecast`.
 //!
-//! The disk is measured alone. Processor time is measured at a cluster of our own under loads that ask for more or less of each
-//! thing; the costs are those with which the forecasts of these loads take as long (`fit.rs`).
+//! The disk is measured directly. CPU time is measured on a temporary cluster under several loads. `fit.rs` then finds the costs for which
+//! the forecasts of these loads use the same CPU time.
 
 mod disk;
 mod fit;
 mod loads;
 
 use super::args::CostsArgs;
-use super::start;
+use super::{print_json, start};
 use crate::terminal::{note, report};
 use fit::{Machine, Measured, fit};
 use serde::Serialize;
@@ -20,11 +19,11 @@ const NAMESPACE: &str = "costs";
 #[derive(Debug, Serialize)]
 struct Report {
     costs: Costs,
-    /// What they were made of.
+    /// The loads to which the costs were fitted.
     loads: Vec<Explained>,
 }
 
-/// Processor time of a load's transactions at the nodes, as it was measured and as the costs explain it.
+/// The nodes' CPU time per transaction of one load, as measured and as predicted by the fitted costs.
 #[derive(Debug, Serialize)]
 struct Explained {
     load: String,
@@ -34,9 +33,9 @@ struct Explained {
 }
 
 pub async fn run(args: &CostsArgs) -> anyhow::Result<()> {
-    let (folder, stores) = (args.cluster.data_dir.clone(), args.stores);
+    let (dir, stores) = (args.cluster.data_dir.clone(), args.stores);
     note!("measuring the disk");
-    let measuring = move || disk::measure(folder.as_deref(), stores);
+    let measuring = move || disk::measure(dir.as_deref(), stores);
     let disk = tokio::task::spawn_blocking(measuring).await??;
     note!("measuring the processors: {} loads", loads::LOADS.len());
     let (local, client) = start(&args.cluster, NAMESPACE).await?;
@@ -66,8 +65,7 @@ fn print(json: bool, costs: Costs, measured: &[Measured], explained: &[f64]) -> 
         loads: loads.collect(),
     };
     if json {
-        report!("{}", serde_json::to_string_pretty(&result)?)?;
-        return Ok(());
+        return print_json(&result);
     }
     for load in &result.loads {
         note!(
@@ -82,7 +80,7 @@ fn print(json: bool, costs: Costs, measured: &[Measured], explained: &[f64]) -> 
     Ok(())
 }
 
-/// To three digits: a second measurement differs in the third.
+/// Rounds to three significant digits. Repeated measurements already differ in the third.
 fn rounded(value: f64) -> f64 {
     if value <= 0.0 {
         return 0.0;
@@ -98,7 +96,7 @@ mod tests {
 
     #[test]
     fn three_digits_are_kept() {
-        let told = [0.0, 0.012_345, 1.0, 9.996, 12.345, 98_765.0].map(rounded);
-        assert_eq!(told, [0.0, 0.0123, 1.0, 10.0, 12.3, 98_800.0]);
+        let results = [0.0, 0.012_345, 1.0, 9.996, 12.345, 98_765.0].map(rounded);
+        assert_eq!(results, [0.0, 0.0123, 1.0, 10.0, 12.3, 98_800.0]);
     }
 }

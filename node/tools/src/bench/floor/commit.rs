@@ -1,35 +1,32 @@
-//! RocksDB alone: one thread that writes what waits in one batch and syncs it, as often as it can.
+//! Measures RocksDB alone: one thread writes a batch and syncs it, in a loop.
 //!
-//! As many writes wait each time as the store's clients have requests on the way. Only the bench names RocksDB outside
-//! `storage`: it measures what lies below the store, so it must not go through it.
+//! Each batch has as many puts as the store's clients have requests in flight. This file uses RocksDB directly because it measures the
+//! layer below the store.
 
 use crate::bench::args::Workload;
-use crate::bench::keys::{Keys, value};
-use crate::bench::measured::{Measured, histogram, micros};
+use crate::bench::keys::Keys;
+use crate::bench::measured::Measured;
+use crate::measure::load::{Latencies, Window, random_value};
+use crate::measure::temp_dir;
 use anyhow::Context;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use rocksdb::{DB, Options, WriteBatch, WriteOptions};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Instant;
 
-/// The folder is made inside this one, by default inside the temporary folder, and removed at the end.
-pub fn run(inside: Option<&Path>, workload: &Workload) -> anyhow::Result<Measured> {
-    let inside = inside.map_or_else(std::env::temp_dir, Path::to_path_buf);
-    let folder = Scratch(inside.join(format!("understudy-floor-{}", std::process::id())));
-    std::fs::create_dir_all(&folder.0)?;
+/// Runs the load on a database in a temporary directory inside `parent`.
+pub fn run(parent: Option<&Path>, workload: &Workload) -> anyhow::Result<Measured> {
+    let dir = temp_dir("understudy-floor-", parent)?;
     let mut options = Options::default();
     options.create_if_missing(true);
-    let db = DB::open(&options, &folder.0).context("RocksDB does not open")?;
+    let db = DB::open(&options, dir.path()).context("cannot open RocksDB")?;
     let mut sync = WriteOptions::default();
     sync.set_sync(true);
     let keys = Keys::new(workload);
     let mut rng = ChaCha8Rng::seed_from_u64(workload.seed);
-    let value = value(&mut rng, workload.value_size);
-    let mut latency = histogram();
-    let mut operations = 0;
-    let from = Instant::now() + workload.warm_up();
-    let to = from + workload.duration();
+    let value = random_value(&mut rng, workload.value_size);
+    let (mut latency, window) = (Latencies::default(), Window::open(workload.timing()));
     loop {
         let mut batch = WriteBatch::default();
         for _ in 0..workload.workers() {
@@ -38,23 +35,12 @@ pub fn run(inside: Option<&Path>, workload: &Workload) -> anyhow::Result<Measure
         let started = Instant::now();
         db.write_opt(batch, &sync)?;
         let now = Instant::now();
-        if now >= to {
+        if now >= window.to {
             break;
         }
-        if now >= from {
-            operations += u64::from(workload.workers());
-            latency.saturating_record_n(micros(now - started), u64::from(workload.workers()));
+        if now >= window.from {
+            latency.record_n(now - started, u64::from(workload.workers()));
         }
     }
-    drop(db);
-    let name = "rocksdb group commit";
-    Ok(Measured::of_floor(name, workload, operations, &latency))
-}
-
-struct Scratch(PathBuf);
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
+    Ok(Measured::new("rocksdb group commit", workload, &latency))
 }

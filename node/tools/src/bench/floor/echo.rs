@@ -1,16 +1,12 @@
-//! The server of the floor: answers every request at once and does nothing, in a process of its own.
+//! The echo server, which runs in its own process, responds to every write at once, and stores nothing.
 //!
-//! It speaks the store's own service with the store's own messages, so what it costs is what tonic, HTTP/2 and the
-//! encoding cost. It is no store: it forgets everything.
+//! It implements the store's gRPC service with the store's messages, so its cost is that of tonic, HTTP/2 and protobuf encoding.
 
 use crate::bench::args::EchoArgs;
 use crate::parent_end;
 use crate::terminal::report;
-use anyhow::Context;
 use futures::{Stream, StreamExt};
-use std::io::{BufRead, BufReader};
 use std::pin::Pin;
-use std::process::{Child, Command, Stdio};
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -21,46 +17,7 @@ use understudy_proto::v1::{
     VerifyRequest, VerifyResponse, WatchRequest, WatchResponse, op_result, outcome, stream_answer,
 };
 
-/// The echo server while it runs.
-#[derive(Debug)]
-pub struct EchoProcess {
-    child: Child,
-    address: String,
-}
-
-impl EchoProcess {
-    pub fn start() -> anyhow::Result<EchoProcess> {
-        let mut child = Command::new(std::env::current_exe()?)
-            .args(["bench", "echo-server", "--exit-with-parent"])
-            // Only we hold the other end: it ends with us, also when we are killed.
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()?;
-        let stdout = child.stdout.take().context("it was piped")?;
-        let mut address = String::new();
-        BufReader::new(stdout).read_line(&mut address)?;
-        let address = format!("http://{}", address.trim());
-        Ok(EchoProcess { child, address })
-    }
-
-    pub fn address(&self) -> &str {
-        &self.address
-    }
-
-    pub fn pid(&self) -> u32 {
-        self.child.id()
-    }
-}
-
-impl Drop for EchoProcess {
-    fn drop(&mut self) {
-        // It may have ended by itself.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-/// Serves until it is told to end. Its address is the first line that it prints.
+/// Prints the listen address as the first line of output, and serves until the process is stopped or its parent exits.
 pub async fn serve(args: &EchoArgs) -> anyhow::Result<()> {
     let listener = TcpListener::bind(&args.listen).await?;
     report!("{}", listener.local_addr()?)?;
@@ -91,7 +48,7 @@ impl Objects for Echo {
         &self,
         _request: Request<ExecuteRequest>,
     ) -> Result<Response<ExecuteResponse>, Status> {
-        Ok(Response::new(done()))
+        Ok(Response::new(put_response()))
     }
 
     async fn execute_stream(
@@ -106,31 +63,39 @@ impl Objects for Echo {
     }
 
     async fn read(&self, _: Request<ReadRequest>) -> Result<Response<ReadResponse>, Status> {
-        Err(Status::unimplemented("this is only an echo"))
+        Err(Status::unimplemented(
+            "the echo server supports only writes",
+        ))
     }
 
     async fn scan(&self, _: Request<ScanRequest>) -> Result<Response<ScanResponse>, Status> {
-        Err(Status::unimplemented("this is only an echo"))
+        Err(Status::unimplemented(
+            "the echo server supports only writes",
+        ))
     }
 
     async fn verify(&self, _: Request<VerifyRequest>) -> Result<Response<VerifyResponse>, Status> {
-        Err(Status::unimplemented("this is only an echo"))
+        Err(Status::unimplemented(
+            "the echo server supports only writes",
+        ))
     }
 
     async fn watch(&self, _: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        Err(Status::unimplemented("this is only an echo"))
+        Err(Status::unimplemented(
+            "the echo server supports only writes",
+        ))
     }
 }
 
 fn answer(item: StreamItem) -> StreamAnswer {
     StreamAnswer {
         tag: item.tag,
-        kind: Some(stream_answer::Kind::Executed(done())),
+        kind: Some(stream_answer::Kind::Executed(put_response())),
     }
 }
 
-/// As long as the store's answer to a put.
-fn done() -> ExecuteResponse {
+/// Returns a response of the same size as the store's response to a put.
+fn put_response() -> ExecuteResponse {
     ExecuteResponse {
         outcome: Some(Outcome {
             status: outcome::Status::Applied.into(),

@@ -1,7 +1,7 @@
-//! `understudy bench floor`: in one run, what the parts below can do on this machine and what the store makes of them.
+//! `understudy bench floor`: compares the store with the layers below it, whose costs are the floor for its own.
 //!
-//! A unary echo and a batched stream echo over tonic with the store's own messages, and a RocksDB writer that syncs once
-//! for all that wait. The ratios hold for one machine and one moment, which is why everything is measured in one run.
+//! The baselines are a unary echo and a batched stream echo over tonic, and a RocksDB writer with group commit. The ratios are valid only
+//! for one machine at one time, so everything is measured in one run.
 
 mod commit;
 pub mod echo;
@@ -9,9 +9,9 @@ pub mod echo_client;
 
 use super::args::{FloorArgs, TransportFlag, Workload};
 use super::measured::{Measured, table};
-use super::{load, start};
+use super::{load, print_json, start};
+use crate::measure::echo::EchoProcess;
 use crate::terminal::report;
-use echo::EchoProcess;
 use serde::Serialize;
 
 #[derive(Debug, Serialize)]
@@ -34,14 +34,14 @@ pub async fn run(args: &FloorArgs) -> anyhow::Result<()> {
         ..args.workload.clone()
     };
     let mut measured = Vec::new();
-    let echo = EchoProcess::start()?;
+    let echo = EchoProcess::start(&std::env::current_exe()?)?;
     measured.push(echo_client::unary(&echo, &workload).await?);
     measured.push(echo_client::stream(&echo, &workload).await?);
     drop(echo);
-    let folder = args.cluster.data_dir.clone();
+    let dir = args.cluster.data_dir.clone();
     let committing = workload.clone();
     measured.push(
-        tokio::task::spawn_blocking(move || commit::run(folder.as_deref(), &committing)).await??,
+        tokio::task::spawn_blocking(move || commit::run(dir.as_deref(), &committing)).await??,
     );
     let (local, _) = start(&args.cluster, &workload.namespace).await?;
     for transport in [TransportFlag::Unary, TransportFlag::Stream] {
@@ -56,6 +56,7 @@ pub async fn run(args: &FloorArgs) -> anyhow::Result<()> {
 }
 
 fn print(args: &FloorArgs, measured: Vec<Measured>) -> anyhow::Result<()> {
+    // Unary store to unary echo, streaming store to stream echo, and streaming store to RocksDB.
     let pairs = [(3, 0), (4, 1), (4, 2)];
     let ratio = |(of, to): (usize, usize)| Ratio {
         of: measured[of].name.clone(),
@@ -65,8 +66,7 @@ fn print(args: &FloorArgs, measured: Vec<Measured>) -> anyhow::Result<()> {
     let ratios: Vec<Ratio> = pairs.into_iter().map(ratio).collect();
     let floor = Floor { measured, ratios };
     if args.cluster.is_json() {
-        report!("{}", serde_json::to_string_pretty(&floor)?)?;
-        return Ok(());
+        return print_json(&floor);
     }
     report!("{}", table(&floor.measured).trim_end())?;
     for ratio in &floor.ratios {

@@ -1,20 +1,20 @@
-//! When an update is where: counted by all subscribers together, so that nobody looks at each.
+//! Tracks when an update has reached all subscribers. The subscribers share one counter, so none has to be polled.
 
-use super::PATIENCE;
+use super::TIMEOUT;
 use anyhow::{Context, bail};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
-/// One update after the other.
+/// The arrivals of the current update. Only one update is tracked at a time.
 #[derive(Debug, Default)]
 pub struct Arrivals {
-    wave: Mutex<Wave>,
-    whole: Notify,
+    progress: Mutex<Progress>,
+    complete: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Wave {
+struct Progress {
     number: u64,
     missing: u32,
     first: Option<Instant>,
@@ -22,43 +22,43 @@ struct Wave {
 }
 
 impl Arrivals {
-    /// From now on this update counts, until so many have it.
-    pub fn expect(&self, number: u64, from: u32) {
-        *self.wave.lock() = Wave {
+    /// Starts tracking update `number`, which has to reach `subscribers` subscribers.
+    pub fn expect(&self, number: u64, subscribers: u32) {
+        *self.progress.lock() = Progress {
             number,
-            missing: from,
-            ..Wave::default()
+            missing: subscribers,
+            ..Progress::default()
         };
     }
 
-    /// One more has it.
-    pub fn arrived(&self, number: u64) {
+    /// Records that one more subscriber has update `number`. Other updates and surplus arrivals are ignored.
+    pub fn on_arrival(&self, number: u64) {
         let now = Instant::now();
-        let mut wave = self.wave.lock();
-        if number != wave.number || wave.missing == 0 {
+        let mut progress = self.progress.lock();
+        if number != progress.number || progress.missing == 0 {
             return;
         }
-        wave.first.get_or_insert(now);
-        wave.missing -= 1;
-        if wave.missing == 0 {
-            wave.last = Some(now);
-            self.whole.notify_one();
+        progress.first.get_or_insert(now);
+        progress.missing -= 1;
+        if progress.missing == 0 {
+            progress.last = Some(now);
+            self.complete.notify_one();
         }
     }
 
-    /// When the first and the last had it.
-    pub async fn all(&self) -> anyhow::Result<(Instant, Instant)> {
-        let whole = timeout(PATIENCE, self.whole.notified()).await;
-        let wave = self.wave.lock();
-        if whole.is_err() {
+    /// Waits for all expected arrivals, and returns the times of the first and the last.
+    pub async fn wait_all(&self) -> anyhow::Result<(Instant, Instant)> {
+        let complete = timeout(TIMEOUT, self.complete.notified()).await;
+        let progress = self.progress.lock();
+        if complete.is_err() {
             bail!(
-                "{} subscribers lack update {} after {PATIENCE:?}",
-                wave.missing,
-                wave.number
+                "{} subscribers lack update {} after {TIMEOUT:?}",
+                progress.missing,
+                progress.number
             );
         }
-        let times = wave.first.zip(wave.last);
-        times.context("nobody was expected to have it")
+        let times = progress.first.zip(progress.last);
+        times.context("no arrival was expected")
     }
 }
 
@@ -67,17 +67,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_update_is_there_when_the_last_one_has_it() {
+    async fn an_update_is_complete_when_the_last_subscriber_has_it() {
         let arrivals = Arrivals::default();
         for number in 1..=2 {
             arrivals.expect(number, 2);
-            arrivals.arrived(number);
-            // Late, or of somebody who is not counted.
-            arrivals.arrived(number - 1);
+            arrivals.on_arrival(number);
+            // A late arrival of the previous update does not count.
+            arrivals.on_arrival(number - 1);
             tokio::task::yield_now().await;
-            arrivals.arrived(number);
-            arrivals.arrived(number);
-            let (first, last) = arrivals.all().await.unwrap();
+            arrivals.on_arrival(number);
+            arrivals.on_arrival(number);
+            let (first, last) = arrivals.wait_all().await.unwrap();
             assert!(first <= last);
         }
     }

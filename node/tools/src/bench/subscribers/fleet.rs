@@ -1,4 +1,4 @@
-//! Many subscribers without caches: bare streams, a hundred on each connection, that only look which update comes.
+//! A fleet of subscribers without caches. Each is a bare gRPC stream that only notes which update arrives, and 100 share a connection.
 
 use super::arrivals::Arrivals;
 use super::{NAMESPACE, number_of};
@@ -13,16 +13,16 @@ use tokio_stream::wrappers::IntervalStream;
 use tonic::transport::{Channel, Endpoint};
 use understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX;
 use understudy_proto::v1::distribution_client::DistributionClient;
-use understudy_proto::v1::subscribe_request::{Begin, Has, Kind as Say, Report};
-use understudy_proto::v1::subscribe_response::{Kind as Heard, Update};
+use understudy_proto::v1::subscribe_request::{Begin, Has, Kind as RequestKind, Report};
+use understudy_proto::v1::subscribe_response::{Kind as ResponseKind, Update};
 use understudy_proto::v1::{SubscribeRequest, value};
 
-/// A server takes up to 200.
+/// A server allows up to 200 streams per connection.
 const STREAMS_PER_CONNECTION: u32 = 100;
-/// As the client's subscriptions do.
+/// The interval of status reports, which is the same as in the real client.
 const REPORT_EVERY: Duration = Duration::from_secs(5);
-/// The number under which a first state counts.
-const BEGUN: u64 = 0;
+/// The update number that stands for a subscriber's initial state.
+const INITIAL: u64 = 0;
 
 pub type Stub = DistributionClient<Channel>;
 
@@ -34,7 +34,7 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    /// All begin at once, spread over the servers. Gives them when each has its first state, with how long that took.
+    /// Starts all subscribers at once, spread over the servers. Returns the fleet and the time until each subscriber had its initial state.
     pub async fn start(
         servers: &[String],
         size: u32,
@@ -50,27 +50,27 @@ impl Fleet {
             size,
             streams: JoinSet::new(),
         };
-        fleet.arrivals.expect(BEGUN, size);
-        let began = Instant::now();
+        fleet.arrivals.expect(INITIAL, size);
+        let started = Instant::now();
         for number in 0..size {
             let stub = stubs[(number / STREAMS_PER_CONNECTION) as usize].clone();
             fleet
                 .streams
                 .spawn(follow(stub, prefix, fleet.arrivals.clone()));
         }
-        let (_, last) = fleet.all_have_it().await?;
-        Ok((fleet, last - began))
+        let (_, last) = fleet.wait_all().await?;
+        Ok((fleet, last - started))
     }
 
-    /// From now on this update counts.
+    /// Starts tracking update `number`.
     pub fn expect(&self, number: u64) {
         self.arrivals.expect(number, self.size);
     }
 
-    /// When the first and the last had what is expected.
-    pub async fn all_have_it(&mut self) -> anyhow::Result<(Instant, Instant)> {
+    /// Waits until all subscribers have the tracked update, and returns the times of the first and the last arrival.
+    pub async fn wait_all(&mut self) -> anyhow::Result<(Instant, Instant)> {
         tokio::select! {
-            all = self.arrivals.all() => all,
+            all = self.arrivals.wait_all() => all,
             Some(ended) = self.streams.join_next() => {
                 ended??;
                 bail!("a server ended a subscriber's stream")
@@ -88,7 +88,7 @@ pub async fn connect(server: &str) -> anyhow::Result<Stub> {
     Ok(stub.max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX))
 }
 
-/// A new subscriber, which nobody asks for consent.
+/// Builds the first message of a new subscriber that does not take part in consent. `has` describes the state that it already holds.
 pub fn begin(prefix: &'static str, has: Option<Has>) -> SubscribeRequest {
     let begin = Begin {
         namespace: NAMESPACE.to_string(),
@@ -98,10 +98,10 @@ pub fn begin(prefix: &'static str, has: Option<Has>) -> SubscribeRequest {
         has,
         ..Begin::default()
     };
-    say(Say::Begin(begin))
+    request(RequestKind::Begin(begin))
 }
 
-fn say(kind: Say) -> SubscribeRequest {
+fn request(kind: RequestKind) -> SubscribeRequest {
     SubscribeRequest { kind: Some(kind) }
 }
 
@@ -110,28 +110,28 @@ async fn follow(
     prefix: &'static str,
     arrivals: Arc<Arrivals>,
 ) -> anyhow::Result<()> {
-    // Each at its own time, as they would on many machines.
+    // Reports are staggered, as they would be on separate machines.
     let first = Instant::now() + REPORT_EVERY.mul_f64(rand::random());
     let reports = IntervalStream::new(interval_at(first, REPORT_EVERY));
-    let reports = reports.map(|_| say(Say::Report(Report::default())));
-    let said = stream::iter([begin(prefix, None)]).chain(reports);
-    let mut heard = stub.subscribe(said).await?.into_inner();
-    let mut begun = false;
-    while let Some(message) = heard.message().await? {
-        let Some(Heard::Update(update)) = message.kind else {
+    let reports = reports.map(|_| request(RequestKind::Report(Report::default())));
+    let requests = stream::iter([begin(prefix, None)]).chain(reports);
+    let mut responses = stub.subscribe(requests).await?.into_inner();
+    let mut initialized = false;
+    while let Some(message) = responses.message().await? {
+        let Some(ResponseKind::Update(update)) = message.kind else {
             continue;
         };
-        if begun {
-            arrivals.arrived(newest(&update));
+        if initialized {
+            arrivals.on_arrival(newest(&update));
         } else if !update.more {
-            begun = true;
-            arrivals.arrived(BEGUN);
+            initialized = true;
+            arrivals.on_arrival(INITIAL);
         }
     }
     Ok(())
 }
 
-/// Which update it bears.
+/// Returns the highest update number in the message.
 fn newest(update: &Update) -> u64 {
     let values = update.objects.iter().flat_map(|object| &object.components);
     let values = values.filter_map(|component| component.value.as_ref()?.kind.as_ref());

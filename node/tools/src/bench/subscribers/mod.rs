@@ -1,9 +1,8 @@
-//! `understudy bench subscribers`: how soon the updates of a distribution reach its subscribers, with and without their consent, and
-//! what that costs the servers.
+//! `understudy bench subscribers`: measures how fast the updates of a distribution (a namespace that subscribers mirror) reach the
+//! subscribers, and what that costs the servers.
 //!
-//! One cluster serves all parts, one after the other: subscriptions as applications have them (`consent.rs`), many bare streams behind
-//! relays (`fan_out.rs`), and starts with and without a cache (`starts.rs`). The streams share connections, and nobody keeps what
-//! comes, for the servers are measured.
+//! The parts run one after the other on one cluster: updates with consent (`consent.rs`), many bare streams behind relays (`fan_out.rs`),
+//! and subscriber start-up (`starts.rs`). The bare streams share connections and discard their data, because only the servers are measured.
 
 mod arrivals;
 mod consent;
@@ -13,8 +12,8 @@ mod fleet;
 mod relays;
 mod starts;
 
-use super::args::{ClusterArgs, SubscribedPart, SubscribersArgs};
-use super::start;
+use super::args::{ClusterArgs, Part, SubscribersArgs};
+use super::{print_json, start};
 use crate::local_cluster::TemporaryCluster;
 use crate::terminal::{note, report};
 use bytes::Bytes;
@@ -23,13 +22,13 @@ use std::time::Duration;
 use understudy_client::Namespace;
 
 const NAMESPACE: &str = "bench";
-/// Of an update, as most settings are smaller than a page.
+/// The size of an update. Most configuration values are smaller than a memory page.
 const VALUE_BYTES: usize = 1_024;
-/// Whatever takes longer hangs.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The time after which a step is considered hung.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What all parts work with.
-struct Stage<'a> {
+/// The arguments and the cluster that all parts share.
+struct Setup<'a> {
     args: &'a SubscribersArgs,
     local: TemporaryCluster,
     namespace: Namespace,
@@ -41,7 +40,7 @@ struct Figure {
     what: String,
     measured: f64,
     unit: &'static str,
-    /// At most so much is wanted.
+    /// The target, as an upper bound.
     aim: f64,
 }
 
@@ -54,7 +53,7 @@ fn figure(what: impl Into<String>, measured: f64, unit: &'static str, aim: f64) 
     }
 }
 
-/// What is large needs no thousandths.
+/// Rounds larger figures to fewer decimals.
 fn rounded(figure: f64) -> f64 {
     let parts = match figure {
         100.0.. => 1.0,
@@ -71,34 +70,32 @@ pub async fn run(args: &SubscribersArgs) -> anyhow::Result<()> {
         ..args.cluster.clone()
     };
     let (local, client) = start(&cluster, NAMESPACE).await?;
-    let stage = Stage {
+    let setup = Setup {
         args,
         local,
         namespace: client.namespace(NAMESPACE),
     };
     let (parts, mut figures) = (args.parts(), Vec::new());
     for part in &parts {
-        note!("measuring: {}", part.what());
+        note!("measuring: {}", part.description());
         figures.extend(match part {
-            SubscribedPart::Consent => consent::measure(&stage).await?,
-            SubscribedPart::FanOut => fan_out::measure(&stage).await?,
-            SubscribedPart::Starts => starts::at_once(&stage).await?,
-            SubscribedPart::Changes => starts::after_changes(&stage).await?,
-            // The last one: it ends the cluster, below.
-            SubscribedPart::Cache => Vec::new(),
+            Part::Consent => consent::measure(&setup).await?,
+            Part::FanOut => fan_out::measure(&setup).await?,
+            Part::Starts => starts::at_once(&setup).await?,
+            Part::Changes => starts::after_changes(&setup).await?,
+            // This part stops the cluster, so it runs last, after the loop.
+            Part::Cache => Vec::new(),
         });
     }
-    if parts.contains(&SubscribedPart::Cache) {
-        figures.extend(starts::without_servers(stage).await?);
+    if parts.contains(&Part::Cache) {
+        figures.extend(starts::without_servers(setup).await?);
     }
     print(args, &figures)
 }
 
 fn print(args: &SubscribersArgs, figures: &[Figure]) -> anyhow::Result<()> {
     if args.cluster.is_json() {
-        let document = serde_json::json!({ "figures": figures });
-        report!("{}", serde_json::to_string_pretty(&document)?)?;
-        return Ok(());
+        return print_json(&serde_json::json!({ "figures": figures }));
     }
     let widest = figures.iter().map(|figure| figure.what.chars().count());
     let widest = widest.max().unwrap_or(0);
@@ -115,7 +112,7 @@ fn print(args: &SubscribersArgs, figures: &[Figure]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A value that begins with the number of its update.
+/// Returns a value that starts with the number of its update.
 fn numbered(number: u64, bytes: usize) -> Bytes {
     let mut value = vec![b'v'; bytes.max(8)];
     value[..8].copy_from_slice(&number.to_be_bytes());
@@ -126,10 +123,6 @@ fn number_of(value: &[u8]) -> u64 {
     value
         .first_chunk()
         .map_or(0, |number| u64::from_be_bytes(*number))
-}
-
-fn milliseconds(micros: u64) -> f64 {
-    micros as f64 / 1_000.0
 }
 
 fn mebibytes(bytes: u64) -> f64 {

@@ -1,56 +1,62 @@
-//! The relays of the bench: processes of their own, each of which follows a node by a way on which bytes are counted.
+//! Starts relay processes. Each relay follows a node through a proxy that counts bytes.
 
-use super::counted::CountedWay;
-use super::{NAMESPACE, PATIENCE, Stage};
-use crate::local_cluster::{http_get, in_background};
+use super::counted::CountingProxy;
+use super::{NAMESPACE, Setup, TIMEOUT};
+use crate::local_cluster::{Ports, free_ports, http_get, in_background};
 use anyhow::{Context, bail};
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::process::Child;
 use tokio::time::{Instant, sleep};
 
-/// One relay. It ends when this is dropped.
+/// A running relay. Dropping this value kills the process.
 #[derive(Debug)]
 pub struct Relay {
     process: Child,
     port: u16,
-    way: CountedWay,
+    proxy: CountingProxy,
 }
 
 impl Relay {
-    /// Gives it when it has all that the namespace has now.
-    pub async fn start(stage: &Stage<'_>, number: usize) -> anyhow::Result<Relay> {
-        let nodes: Vec<u16> = stage
+    /// Starts a relay, and waits until it has the namespace's current state.
+    pub async fn start(setup: &Setup<'_>, number: usize) -> anyhow::Result<Relay> {
+        let nodes: Vec<u16> = setup
             .local
             .node_members()
             .map(|node| node.ports.public)
             .collect();
-        let way = CountedWay::to(nodes[number % nodes.len()]).await?;
-        let (port, admin) = (free_port()?, free_port()?);
-        let folder = stage.local.folder().join(format!("relay-{number}"));
-        let log: PathBuf = folder.with_extension("log");
+        let proxy = CountingProxy::to(nodes[number % nodes.len()]).await?;
+        let Ports {
+            public: port,
+            admin,
+            ..
+        } = free_ports(1)?[0];
+        let dir = setup.local.folder().join(format!("relay-{number}"));
+        let log: PathBuf = dir.with_extension("log");
         let mut command = in_background(&std::env::current_exe()?, &log)?;
         command
             .args(["relay", "--exit-with-parent", "--namespace", NAMESPACE])
-            .args(["--follow", &way.address()])
+            .args(["--follow", &proxy.address()])
             .args(["--listen-public", &format!("127.0.0.1:{port}")])
             .args(["--listen-admin", &format!("127.0.0.1:{admin}")])
             .arg("--data-dir")
-            .arg(&folder)
+            .arg(&dir)
             .kill_on_drop(true);
         let mut relay = Relay {
             process: command.spawn()?,
             port,
-            way,
+            proxy,
         };
-        let until = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while !matches!(http_get(admin, "/readyz").await, Ok((200, _))) {
             if let Some(status) = relay.process.try_wait()? {
-                bail!("a relay ended ({status}); its log is {}", log.display());
+                bail!("a relay exited ({status}); see {}", log.display());
             }
-            if Instant::now() >= until {
-                bail!("a relay does not get ready; its log is {}", log.display());
+            if Instant::now() >= deadline {
+                bail!(
+                    "a relay did not become ready in time; see {}",
+                    log.display()
+                );
             }
             sleep(Duration::from_millis(50)).await;
         }
@@ -62,16 +68,11 @@ impl Relay {
     }
 
     pub fn pid(&self) -> anyhow::Result<u32> {
-        self.process.id().context("a relay ended by itself")
+        self.process.id().context("a relay exited unexpectedly")
     }
 
-    /// What nodes have sent it so far.
+    /// Returns the number of bytes that the relay has received from its node.
     pub fn received(&self) -> u64 {
-        self.way.bytes()
+        self.proxy.bytes()
     }
-}
-
-fn free_port() -> std::io::Result<u16> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-    Ok(listener.local_addr()?.port())
 }

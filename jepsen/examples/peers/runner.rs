@@ -1,0 +1,248 @@
+//! Measures one subject at a time. Only one system runs at any moment, and each starts with empty directories.
+
+use crate::echo;
+use crate::etcd::Etcd;
+use crate::etcd_clients::Op;
+use crate::etcd_loads::{Load, Target};
+use crate::load::{Caller, Dataset, Measured, Timing, Window, fill, measure, workers};
+use crate::redis::{self, Redis};
+use crate::subjects::{CLIENTS, Server, Subject};
+use crate::understudy::{self, Mode, Understudy};
+use crate::usage::Usage;
+use crate::writer;
+use std::path::PathBuf;
+use std::sync::Arc;
+use understudy_tools::measure::echo::EchoProcess;
+
+pub const VALUE_BYTES: usize = 256;
+const KIB: usize = 1024;
+/// The number of replicas in every system.
+const COPIES: usize = 3;
+
+/// The paths of the three programs and of the data.
+#[derive(Clone, Debug)]
+pub struct Paths {
+    pub understudy: PathBuf,
+    pub redis: PathBuf,
+    pub etcd: PathBuf,
+    /// The parent of the temporary data directories.
+    pub data: PathBuf,
+}
+
+/// The running system. At most one field is set.
+#[derive(Default)]
+struct Running {
+    understudy: Option<Understudy>,
+    redis: Option<Redis>,
+    etcd: Option<Etcd>,
+}
+
+pub struct Runner {
+    paths: Paths,
+    timing: Timing,
+    /// The number of leases or watches.
+    many: usize,
+    data: Arc<Dataset>,
+    running: Running,
+}
+
+impl Runner {
+    pub fn new(paths: Paths, timing: Timing, many: usize) -> Runner {
+        Runner {
+            paths,
+            timing,
+            many,
+            data: Dataset::new(VALUE_BYTES),
+            running: Running::default(),
+        }
+    }
+
+    /// Stops the running system.
+    pub fn clear(&mut self) {
+        self.running = Running::default();
+    }
+
+    pub async fn measure(&mut self, subject: Subject) -> anyhow::Result<Measured> {
+        match subject {
+            Subject::Understudy {
+                clients,
+                in_flight,
+                op,
+            } => self.understudy(clients, in_flight, op).await,
+            Subject::UnderstudyLarge { value_kib } => self.large(value_kib * KIB).await,
+            Subject::Redis { clients, op } => self.redis(clients, op).await,
+            Subject::RedisPipeline { in_flight } => self.redis_pipeline(in_flight).await,
+            Subject::Etcd { clients, op } => self.etcd(clients, op).await,
+            Subject::EtcdApi(server, load) => self.etcd_api(server, load).await,
+            Subject::Native => self.native().await,
+            Subject::Echo => self.echo().await,
+            Subject::Writer { value_kib } => self.writer(value_kib * KIB).await,
+        }
+    }
+
+    async fn understudy(
+        &mut self,
+        clients: usize,
+        in_flight: usize,
+        op: understudy::Op,
+    ) -> anyhow::Result<Measured> {
+        let (timing, data) = (self.timing, self.data.clone());
+        let understudy = self.only_understudy().await?;
+        let mode = match op {
+            understudy::Op::PutEverywhere => Mode::InSync,
+            _ => Mode::Lazy,
+        };
+        let name = mode.name();
+        understudy.create_namespace(name, mode, 0).await?;
+        if op == understudy::Op::Get {
+            let put = understudy::Op::Put;
+            fill(understudy.callers(CLIENTS, 1, name, put).await?, &data).await?;
+        }
+        let callers = understudy.callers(clients, in_flight, name, op).await?;
+        run(callers, &data, timing, || understudy.usage()).await
+    }
+
+    /// Measures puts of large values on a new cluster.
+    async fn large(&mut self, value_bytes: usize) -> anyhow::Result<Measured> {
+        let timing = self.timing;
+        let data = Dataset::new(value_bytes);
+        self.clear();
+        let understudy = self.only_understudy().await?;
+        let name = Mode::Lazy.name();
+        understudy.create_namespace(name, Mode::Lazy, 0).await?;
+        let put = understudy::Op::Put;
+        let callers = understudy.callers(CLIENTS, 1, name, put).await?;
+        let measured = run(callers, &data, timing, || understudy.usage()).await?;
+        Ok(Measured {
+            value_bytes: Some((COPIES * value_bytes) as f64),
+            ..measured
+        })
+    }
+
+    async fn redis(&mut self, clients: usize, op: redis::Op) -> anyhow::Result<Measured> {
+        let (timing, data) = (self.timing, self.data.clone());
+        let redis = self.only_redis().await?;
+        if op == redis::Op::Get {
+            fill(redis.callers(CLIENTS, redis::Op::Set).await?, &data).await?;
+        }
+        let callers = redis.callers(clients, op).await?;
+        run(callers, &data, timing, || redis.usage()).await
+    }
+
+    async fn redis_pipeline(&mut self, in_flight: usize) -> anyhow::Result<Measured> {
+        let (timing, data) = (self.timing, self.data.clone());
+        let redis = self.only_redis().await?;
+        let window = Window::open(timing);
+        let workers = redis.pipeline(in_flight, data, window).await?;
+        measure(workers, window, || redis.usage()).await
+    }
+
+    async fn etcd(&mut self, clients: usize, op: Op) -> anyhow::Result<Measured> {
+        let (timing, data) = (self.timing, self.data.clone());
+        let etcd = self.only_etcd().await?;
+        if op == Op::Get {
+            fill(etcd.members.callers(CLIENTS, Op::Put).await?, &data).await?;
+        }
+        let callers = etcd.members.callers(clients, op).await?;
+        run(callers, &data, timing, || etcd.usage()).await
+    }
+
+    async fn etcd_api(&mut self, server: Server, load: Load) -> anyhow::Result<Measured> {
+        let (timing, many, program) = (self.timing, self.many, self.paths.understudy.clone());
+        if load.needs_new_cluster() {
+            self.clear();
+        }
+        let (members, pids) = match server {
+            Server::Etcd => {
+                let etcd = self.only_etcd().await?;
+                (etcd.members.clone(), etcd.servers.pids())
+            }
+            Server::Understudy => {
+                let understudy = self.only_understudy().await?;
+                (understudy.enable_etcd(&program).await?, understudy.pids())
+            }
+        };
+        let members = &members;
+        let target = Target {
+            members,
+            pids,
+            timing,
+            many,
+        };
+        let measured = target.measure(load).await;
+        if load == Load::Failover {
+            self.clear();
+        }
+        measured
+    }
+
+    async fn native(&mut self) -> anyhow::Result<Measured> {
+        let (timing, data, program) = (
+            self.timing,
+            self.data.clone(),
+            self.paths.understudy.clone(),
+        );
+        let understudy = self.only_understudy().await?;
+        understudy.enable_etcd(&program).await?;
+        let put = understudy::Op::PutEverywhere;
+        let callers = understudy.callers(CLIENTS, 1, "etcd", put).await?;
+        run(callers, &data, timing, || understudy.usage()).await
+    }
+
+    async fn echo(&mut self) -> anyhow::Result<Measured> {
+        self.clear();
+        let echo = EchoProcess::start(&self.paths.understudy)?;
+        let callers = echo::callers(&echo, CLIENTS).await?;
+        run(callers, &self.data, self.timing, || async {
+            Usage::by(&[echo.pid()])
+        })
+        .await
+    }
+
+    /// Measures the disk alone. Between two syncs the writer appends as many bytes as the clients have in flight.
+    async fn writer(&mut self, value_bytes: usize) -> anyhow::Result<Measured> {
+        self.clear();
+        writer::measure(&self.paths.data, CLIENTS * value_bytes, self.timing).await
+    }
+
+    /// Returns the Understudy cluster, after starting it in place of the running system if necessary.
+    async fn only_understudy(&mut self) -> anyhow::Result<&Understudy> {
+        if self.running.understudy.is_none() {
+            self.clear();
+            let understudy = Understudy::start(&self.paths.understudy, &self.paths.data).await?;
+            self.running.understudy = Some(understudy);
+        }
+        Ok(self.running.understudy.as_ref().expect("started above"))
+    }
+
+    async fn only_redis(&mut self) -> anyhow::Result<&Redis> {
+        if self.running.redis.is_none() {
+            self.clear();
+            self.running.redis = Some(Redis::start(&self.paths.redis, &self.paths.data).await?);
+        }
+        Ok(self.running.redis.as_ref().expect("started above"))
+    }
+
+    async fn only_etcd(&mut self) -> anyhow::Result<&Etcd> {
+        if self.running.etcd.is_none() {
+            self.clear();
+            self.running.etcd = Some(Etcd::start(&self.paths.etcd, &self.paths.data).await?);
+        }
+        Ok(self.running.etcd.as_ref().expect("started above"))
+    }
+}
+
+/// Runs the callers in a closed loop, and measures them.
+pub async fn run<C, F>(
+    callers: Vec<C>,
+    data: &Arc<Dataset>,
+    timing: Timing,
+    usage: impl Fn() -> F,
+) -> anyhow::Result<Measured>
+where
+    C: Caller,
+    F: Future<Output = anyhow::Result<Usage>>,
+{
+    let window = Window::open(timing);
+    measure(workers(callers, data, window), window, usage).await
+}
