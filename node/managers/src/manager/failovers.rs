@@ -1,13 +1,15 @@
-//! The latest changes of primaries, as this manager saw them in the tables.
+//! The recent changes of primaries, as this manager observed them in the tables.
 //!
-//! They are in memory only. Every manager follows them, whether it leads or not, so a new leader lacks nothing that it saw; one
-//! that starts asks the others for what came before. Nothing is decided by them.
+//! The history is kept in memory only, and no decision depends on it. Every manager follows the tables, so a new leader has the
+//! history too. A manager that starts fetches the earlier history from the others. Changes of primaries and of nodes also go to the
+//! log (`event_log`), except those that a manager replays when it starts.
 
+use super::event_log::{Event, EventLog, FORCED, HAND_OVER, Phase};
 use crate::raft::{Group, TablesView};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 use understudy_ports::channels::Channels;
 use understudy_ports::clock;
@@ -15,16 +17,18 @@ use understudy_ports::identity::{MemberId, ServerId};
 use understudy_proto::limits::FAILOVERS_KEPT;
 use understudy_proto::v1::cluster_client::ClusterClient;
 use understudy_proto::v1::{FailoverInfo, ListFailoversRequest, ListFailoversResponse};
-use understudy_proto::{Epoch, Incarnation, ProcessId, Revision, ShardId};
-use understudy_protocol::tables::{Begun, Changed, NodeState, ShardRow, Tables};
+use understudy_proto::{Epoch, Incarnation, NodeId, ProcessId, Revision, ShardId};
+use understudy_protocol::tables::{Begun, Changed, NodeRow, NodeState, ShardRow, Tables};
 
-/// How often the others are asked, and how long each may take.
+/// The number of attempts to fetch the earlier history from the other managers.
 const ATTEMPTS: u32 = 10;
-const ANSWER_LIMIT: Duration = Duration::from_secs(1);
-/// The tables' clock is raised every second. Further behind, what is applied happened long ago.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+const SUMMARY_INTERVAL: Duration = Duration::from_secs(1);
+/// The tables' clock advances every second. If the clock is further behind than this, the entries being applied are old.
 const CLOCK_BEHIND_MS: u64 = 10_000;
 
-/// Clones share them.
+/// The history of failovers. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct Failovers {
     history: Arc<Mutex<History>>,
@@ -32,12 +36,17 @@ pub struct Failovers {
 
 #[derive(Debug, Default)]
 struct History {
-    /// The changes of the tables up to this one are in. `None`: nothing was looked at yet.
+    /// The last revision of the tables that was processed, or `None` before the first update.
     seen: Option<Revision>,
     shards: BTreeMap<ShardId, ObservedShard>,
-    /// The oldest first, each shard and epoch once.
+    nodes: BTreeMap<NodeId, NodeRow>,
+    /// The completed failovers, oldest first, with one entry for each shard and epoch.
     past: VecDeque<FailoverInfo>,
     complete_since_ms: u64,
+    /// The events that were found in the tables and are not logged yet.
+    events: Vec<Event>,
+    /// `None` until this manager has caught up with the leader after its start.
+    log: Option<EventLog>,
 }
 
 /// A shard as it was last seen.
@@ -45,7 +54,7 @@ struct History {
 struct ObservedShard {
     epoch: Epoch,
     primary: Option<ProcessId>,
-    /// Since when a failover is under way, as far as that was seen, and why.
+    /// The start time, if it was observed, and the reason of the failover in progress.
     begun: Option<(Option<u64>, &'static str)>,
 }
 
@@ -53,35 +62,45 @@ impl Failovers {
     /// Follows the tables for as long as the process runs.
     pub async fn follow(self, group: Group, channels: Channels) {
         let mut recovered = group.recovered();
-        // It fails when the group has stopped.
+        // The wait fails when the group has stopped.
         if recovered.wait_for(|recovered| *recovered).await.is_err() {
             return;
         }
         let Ok(view) = group.stale() else { return };
         let mut revisions = view.revisions();
-        self.look(&view);
-        tokio::spawn(self.clone().ask_others(group, channels));
+        self.update(&view);
+        tokio::spawn(self.clone().fetch_earlier(group.clone(), channels));
+        // A follower may still be applying what it missed while it was down. These changes are history too.
+        if !group.leader().here && group.read(CATCH_UP_TIMEOUT).await.is_ok() {
+            self.update(&view);
+        }
+        self.history.lock().log = Some(EventLog::default());
+        let mut summaries = tokio::time::interval(SUMMARY_INTERVAL);
         let mut ended = std::pin::pin!(view.state_machine_ended());
         loop {
             tokio::select! {
-                _ = revisions.changed() => self.look(&view),
+                _ = revisions.changed() => self.update(&view),
+                _ = summaries.tick() => self.history.lock().log_summaries(),
                 () = &mut ended => return,
             }
         }
     }
 
-    fn look(&self, view: &TablesView) {
+    fn update(&self, view: &TablesView) {
         let mut history = self.history.lock();
         view.look(|tables| history.follow(tables, clock::unix_ms()));
+        // The tables are unlocked by now, so logging does not delay the state machine.
+        history.log_events();
     }
 
-    /// With all that the tables say by now.
-    pub fn list(&self, view: &TablesView, asked: &ListFailoversRequest) -> ListFailoversResponse {
-        self.look(view);
+    /// Brings the history up to date, and returns the requested failovers, newest first.
+    pub fn list(&self, view: &TablesView, request: &ListFailoversRequest) -> ListFailoversResponse {
+        self.update(view);
         let history = self.history.lock();
-        let wanted =
-            |info: &&FailoverInfo| asked.namespace.is_empty() || info.namespace == asked.namespace;
-        let limit = match asked.limit {
+        let wanted = |info: &&FailoverInfo| {
+            request.namespace.is_empty() || info.namespace == request.namespace
+        };
+        let limit = match request.limit {
             0 => FAILOVERS_KEPT,
             limit => limit as usize,
         };
@@ -92,14 +111,14 @@ impl Failovers {
         }
     }
 
-    /// What came before this process started, from a manager that has seen it.
-    async fn ask_others(self, group: Group, channels: Channels) {
+    /// Fetches the history from before the start of this process from the other managers.
+    async fn fetch_earlier(self, group: Group, channels: Channels) {
         let request = ListFailoversRequest {
             stale: true,
             ..ListFailoversRequest::default()
         };
         for _ in 0..ATTEMPTS {
-            let mut has_news = false;
+            let mut merged = false;
             let others = group.managers().into_iter();
             let others = others.filter(|manager| manager.id != group.id());
             for manager in others.filter(|manager| !manager.node.public_address.is_empty()) {
@@ -108,21 +127,35 @@ impl Failovers {
                     continue;
                 };
                 let mut client = ClusterClient::new(channel);
-                let asking = timeout(ANSWER_LIMIT, client.list_failovers(request.clone()));
-                if let Ok(Ok(answer)) = asking.await {
-                    has_news |= self.history.lock().take_in(answer.into_inner());
+                let call = timeout(FETCH_TIMEOUT, client.list_failovers(request.clone()));
+                if let Ok(Ok(answer)) = call.await {
+                    merged |= self.history.lock().merge(answer.into_inner());
                 }
             }
-            // Only after all were asked: one that started just before this one knows little more.
-            if has_news {
+            // All managers are asked first, because one that started just before this one knows little more.
+            if merged {
                 return;
             }
-            sleep(ANSWER_LIMIT).await;
+            sleep(FETCH_TIMEOUT).await;
         }
     }
 }
 
 impl History {
+    fn log_events(&mut self) {
+        let events = std::mem::take(&mut self.events);
+        if let Some(log) = &mut self.log {
+            let now = Instant::now();
+            events.into_iter().for_each(|event| log.record(event, now));
+        }
+    }
+
+    fn log_summaries(&mut self) {
+        if let Some(log) = &mut self.log {
+            log.flush(Instant::now());
+        }
+    }
+
     fn follow(&mut self, tables: &Tables, now_ms: u64) {
         let at_ms = match tables.clock_ms() {
             clock if clock > 0 && now_ms.saturating_sub(clock) > CLOCK_BEHIND_MS => clock,
@@ -132,28 +165,36 @@ impl History {
             Some(Ok(changes)) => {
                 for change in changes {
                     match &change.what {
-                        Changed::Shard(shard, row) => self.changed(tables, *shard, row, at_ms),
+                        Changed::Shard(shard, row) => self.on_shard(tables, *shard, row, at_ms),
+                        Changed::Node(row) => self.on_node(row),
                         Changed::ShardDeleted(shard) => drop(self.shards.remove(shard)),
                         _ => {}
                     }
                 }
             }
-            // The first look, or some changes are gone: what each shard was is compared with what it is.
+            // On the first update, or if the changes were compacted, each row is compared with its last known state.
             first_or_gone => {
                 if first_or_gone.is_none() {
                     self.complete_since_ms = at_ms;
                 }
                 self.shards
                     .retain(|shard, _| tables.shard(*shard).is_some());
+                tables.nodes().for_each(|row| self.on_node(row));
                 for (shard, row) in tables.shards() {
-                    self.changed(tables, *shard, row, at_ms);
+                    self.on_shard(tables, *shard, row, at_ms);
                 }
             }
         }
         self.seen = Some(tables.revision());
     }
 
-    fn changed(&mut self, tables: &Tables, shard: ShardId, row: &ShardRow, at_ms: u64) {
+    fn on_node(&mut self, row: &NodeRow) {
+        let old = self.nodes.insert(row.id, row.clone()).map(Box::new);
+        let new = Box::new(row.clone());
+        self.events.push(Event::Node { old, new });
+    }
+
+    fn on_shard(&mut self, tables: &Tables, shard: ShardId, row: &ShardRow, at_ms: u64) {
         let before = self.shards.get(&shard);
         let old = before.and_then(|known| known.primary);
         let seen = before.and_then(|known| known.begun);
@@ -161,46 +202,55 @@ impl History {
         let now = ObservedShard {
             epoch: row.epoch,
             primary: row.primary,
-            // Of one that is begun again with a higher epoch the first moment counts.
+            // A failover that is restarted with a higher epoch keeps its first start time.
             begun: begun.map(|(begun, old)| {
                 let since = before.map(|_| at_ms);
                 seen.unwrap_or((since, reason(tables, old, &begun)))
             }),
         };
         let moved = before.is_some_and(|known| known.epoch < row.epoch);
-        // A restore names a process that never was, until the shard has its first primary.
+        // Until a restored shard has its first primary, its row names a process that never existed.
         let was = old.filter(|old| old.incarnation > Incarnation::ZERO);
+        let info = |from: ProcessId, to: u64, epoch: Epoch, reason: &str| FailoverInfo {
+            namespace: namespace(tables, row),
+            index: index(tables, shard, row),
+            shard: shard.0,
+            epoch: epoch.0,
+            from: from.node.0,
+            to,
+            reason: reason.to_string(),
+            at_ms,
+            took_ms: seen.and_then(|(since, _)| Some(at_ms.saturating_sub(since?))),
+        };
+        if let (None, Some(old), Some(begun), Some((_, why))) = (seen, was, row.begun, now.begun) {
+            let target = begun.preferred.map_or(0, |copy| copy.node.0);
+            let info = info(old, target, begun.epoch, why);
+            self.events.push(Event::Shard(Phase::Started, info));
+        }
         if let (true, Some(old), Some(new)) = (moved, was, row.primary) {
             let why = match seen {
                 Some((_, why)) if why != GAVE_UP => why,
-                // By now the tables may say more.
+                // The tables may show a more specific reason by now.
                 _ => why_gone(tables, old),
             };
-            self.past.push_back(FailoverInfo {
-                namespace: namespace(tables, row),
-                index: index(tables, shard, row),
-                shard: shard.0,
-                epoch: row.epoch.0,
-                from: old.node.0,
-                to: new.node.0,
-                reason: why.to_string(),
-                at_ms,
-                took_ms: seen.and_then(|(since, _)| Some(at_ms.saturating_sub(since?))),
-            });
+            let info = info(old, new.node.0, row.epoch, why);
+            self.events
+                .push(Event::Shard(Phase::Completed, info.clone()));
+            self.past.push_back(info);
             self.forget_oldest();
         }
         self.shards.insert(shard, now);
     }
 
-    /// False: the other manager has not seen more than this one.
-    fn take_in(&mut self, other: ListFailoversResponse) -> bool {
+    /// Merges another manager's history. Returns false if that history reaches no further back than this one.
+    fn merge(&mut self, other: ListFailoversResponse) -> bool {
         if other.complete_since_ms == 0 || other.complete_since_ms >= self.complete_since_ms {
             return false;
         }
         self.complete_since_ms = other.complete_since_ms;
         let key = |info: &FailoverInfo| (info.shard, info.epoch);
         let mut all: BTreeMap<_, _> = self.past.drain(..).map(|info| (key(&info), info)).collect();
-        // It saw them as they happened.
+        // The other manager's entries win, because it observed the failovers as they happened.
         all.extend(other.failovers.into_iter().map(|info| (key(&info), info)));
         let mut all: Vec<FailoverInfo> = all.into_values().collect();
         all.sort_by_key(|info| (info.at_ms, info.shard, info.epoch));
@@ -219,13 +269,13 @@ const GAVE_UP: &str = "gave-up";
 
 fn reason(tables: &Tables, old: ProcessId, begun: &Begun) -> &'static str {
     match (begun.forced, begun.preferred) {
-        (Some(_), _) => "forced",
-        (None, Some(_)) => "hand-over",
+        (Some(_), _) => FORCED,
+        (None, Some(_)) => HAND_OVER,
         (None, None) => why_gone(tables, old),
     }
 }
 
-/// What the tables say of a process that is to be primary no more.
+/// Returns the reason why the primary `old` is replaced, according to the tables.
 fn why_gone(tables: &Tables, old: ProcessId) -> &'static str {
     let Some(node) = tables.node(old.node) else {
         return "node-down";
@@ -235,7 +285,7 @@ fn why_gone(tables: &Tables, old: ProcessId) -> &'static str {
         _ if node.incarnation != old.incarnation => "restarted",
         _ if node.has_ended(old) => "process-ended",
         NodeState::Down | NodeState::Removed => "node-down",
-        // It asked for a new epoch, or its store takes no writes.
+        // The primary requested a new epoch, or its store accepts no writes.
         _ => GAVE_UP,
     }
 }
@@ -254,6 +304,122 @@ fn index(tables: &Tables, shard: ShardId, row: &ShardRow) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use understudy_proto::ids::{ClientId, LogPosition, RequestId, Sequence, StoreId};
+    use understudy_protocol::tables::{
+        Answer, Command, Envelope, NamespaceSettings, Registration, RowChange, RowOp,
+    };
+
+    /// Tables with a history that follows them. Each command takes 10 ms.
+    #[derive(Default)]
+    struct Fixture {
+        tables: Tables,
+        history: History,
+    }
+
+    impl Fixture {
+        fn run(&mut self, command: Command) -> Answer {
+            let index = self.tables.applied() + 1;
+            let id = RequestId {
+                client: ClientId::from_parts(1, 0),
+                sequence: Sequence(index),
+            };
+            let applied = self.tables.apply(index, &Envelope { id, command });
+            self.history.follow(&self.tables, 10 * index);
+            self.history.log_events();
+            applied.answer.unwrap()
+        }
+
+        fn register(&mut self, n: u64) -> ProcessId {
+            self.run(Command::RegisterNode(Registration {
+                name: format!("n{n}"),
+                store: StoreId(n.into()),
+                ..Registration::default()
+            }));
+            self.tables.node(NodeId(n)).unwrap().process()
+        }
+
+        fn change_all_shards(&mut self, op: RowOp) {
+            let rows = self.tables.shards().iter();
+            let changes = rows.map(|(shard, row)| RowChange {
+                shard: *shard,
+                revision: row.revision,
+                op: op.clone(),
+            });
+            let answer = self.run(Command::ChangeRows(changes.collect()));
+            assert!(
+                matches!(answer, Answer::Entries { refused: None, .. }),
+                "{answer:?}"
+            );
+        }
+    }
+
+    /// Returns the log of a manager while node 1, the primary of all shards, is killed and replaced by node 2.
+    fn log_of_a_killed_node(shards: u32) -> Vec<String> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let format = tracing_subscriber::fmt().with_ansi(false).without_time();
+        let format = format.with_target(false).with_level(false);
+        let subscriber = format
+            .with_writer(Arc::new(file.reopen().unwrap()))
+            .finish();
+        let _guard = tracing::subscriber::set_default(subscriber);
+
+        let mut fixture = Fixture::default();
+        let [old, new, third] = [1, 2, 3].map(|n| fixture.register(n));
+        fixture.run(Command::CreateNamespace {
+            name: "main".to_string(),
+            shards,
+            settings: NamespaceSettings::default(),
+        });
+        fixture.change_all_shards(RowOp::Place {
+            primary: old,
+            secondaries: vec![new.copy(), third.copy()],
+        });
+        // Everything up to here was replayed at the start.
+        fixture.history.log = Some(EventLog::default());
+        fixture.run(Command::SetNodeState {
+            node: old.node,
+            revision: fixture.tables.node(old.node).unwrap().revision,
+            state: NodeState::Down,
+        });
+        let (epoch, preferred) = (Epoch(2), None);
+        fixture.change_all_shards(RowOp::BeginFailover { epoch, preferred });
+        fixture.change_all_shards(RowOp::Promote {
+            epoch,
+            promoted: new,
+            last: LogPosition::ZERO,
+            sealed: [new.copy(), third.copy()].into(),
+        });
+        fixture.history.log_summaries();
+        let log = std::fs::read_to_string(file.path()).unwrap();
+        log.lines().map(|line| line.trim().to_string()).collect()
+    }
+
+    #[test]
+    fn the_log_explains_a_failover_and_summarises_a_large_one() {
+        let log = log_of_a_killed_node(1);
+        assert_eq!(log.len(), 3, "{log:#?}");
+        let down = r#"membership: node is down: no heartbeat for a whole lease node=1 name="n1""#;
+        assert!(log[0].starts_with(down), "{log:#?}");
+        let shard = r#"namespace="main" index=0 shard=1 old_primary=1"#;
+        let why = r#"epoch=2 reason="node-down""#;
+        assert_eq!(log[1], format!("failover: started {shard} {why}"));
+        let completed = "failover: completed, new primary promoted";
+        assert_eq!(
+            log[2],
+            format!("{completed} {shard} new_primary=2 {why} took_ms=10")
+        );
+
+        // The node's line, 32 shards with a line each, and a summary for each phase.
+        let log = log_of_a_killed_node(100);
+        assert_eq!(log.len(), 35, "{log:#?}");
+        assert!(log[33].contains("count=68 old_primary=1"), "{log:#?}");
+        let summary =
+            r#"count=100 old_primary=1 new_primaries={2} reason="node-down" took_ms_max=10"#;
+        assert!(
+            log[34].starts_with(completed) && log[34].contains(summary),
+            "{log:#?}"
+        );
+    }
 
     fn info(shard: u64, epoch: u64, at_ms: u64) -> FailoverInfo {
         FailoverInfo {
@@ -265,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manager_that_starts_takes_in_what_another_one_saw() {
+    fn a_starting_manager_merges_the_history_of_another() {
         let mut history = History {
             complete_since_ms: 500,
             past: [info(1, 4, 510)].into(),
@@ -275,15 +441,15 @@ mod tests {
             failovers: vec![info(1, 4, 505), info(2, 2, 300), info(1, 3, 200)],
             complete_since_ms,
         };
-        assert!(!history.take_in(other(600)), "it started later");
-        assert!(history.take_in(other(100)));
+        assert!(!history.merge(other(600)), "it started later");
+        assert!(history.merge(other(100)));
         assert_eq!(history.complete_since_ms, 100);
         let expected = [info(1, 3, 200), info(2, 2, 300), info(1, 4, 505)];
         assert_eq!(history.past, expected);
     }
 
     #[test]
-    fn the_oldest_make_room() {
+    fn the_oldest_failovers_are_evicted() {
         let mut history = History::default();
         let many = FAILOVERS_KEPT as u64 + 5;
         history.past = (1..=many).map(|at| info(at, 2, at)).collect();

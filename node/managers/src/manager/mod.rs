@@ -2,6 +2,7 @@
 
 mod access;
 mod degraded;
+mod event_log;
 mod failovers;
 mod health;
 mod missing;

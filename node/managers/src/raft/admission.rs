@@ -1,20 +1,20 @@
-//! Whether this manager's data folder may take part in the group.
+//! Decides whether this manager's data directory may take part in the group.
 //!
-//! Whoever votes or acknowledges has to remember it. A manager whose folder was emptied comes back under its old id and
-//! remembers nothing; with one that was away it would make a majority that forgot what was acknowledged. So every folder
-//! has an id, drawn when it is made, and a new folder votes for nobody and acknowledges nothing until it is let in:
+//! Raft requires a member to remember its votes and acknowledgements. A manager whose directory was wiped returns under its old id and
+//! remembers nothing. Together with a lagging manager it could form a majority that has lost committed entries. So each directory gets a
+//! random id when it is created, and a new directory neither votes nor acknowledges until it is admitted in one of two ways:
 //!
-//! - it founds the group, because a majority of the initial managers have empty folders too (`bootstrap`), or
-//! - it is called by its folder's id. The caller has that from the tables, where a leader bound it (`membership_repair`) with a majority
-//!   that did not count this folder: whatever was acknowledged before is then on a majority without it.
+//! - It founds the group, because a majority of the initial managers have empty directories too (`bootstrap`).
+//! - A call addresses it by its directory id. The caller has that id from the tables, where a leader *bound* it (`membership_repair`) with
+//!   a majority that did not include this directory. So everything committed earlier is on a majority without it.
 //!
-//! A manager that is called by the id of another folder has lost that one. Managers of a version without folder ids name
-//! none; they are believed. A folder that is the same, and went back to an earlier state, comes in again with a new id (`set_back`).
+//! A manager that is addressed by the id of another directory has lost that directory. Versions without directory ids send none, and are
+//! trusted. A directory that was rolled back to an earlier state is readmitted under a new id (`set_back`).
 
-use super::lives;
+use super::generation;
 use super::log::Log;
 use super::state_machine::TablesView;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
@@ -26,38 +26,65 @@ use understudy_ports::wire::manager_calls::FOLDER_BINDINGS;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{ClusterId, StoreId};
 
-/// Managers that are remembered to have asked; beyond it they are forgotten, and wake us once more.
-const MET_MAX: usize = 64;
+/// The metadata key of a refusal that names the directory's new id.
+const NEW_FOLDER: &str = "new_folder";
 
-/// Stored in the log's database.
+/// Returns the directory id under which a refusing manager requests readmission.
+pub(super) fn new_dir_id(refusal: &Failure) -> Option<&str> {
+    refusal.metadata.get(NEW_FOLDER).map(String::as_str)
+}
+
+/// The metadata key of a refusal that names the committed entry which the leader lacks.
+pub(super) const LOST_ENTRY: &str = "lost_entry";
+
+/// Returns whether a manager refused a call because the leader lacks a committed entry.
+pub(super) fn reports_lost_entry(refusal: &Failure) -> bool {
+    refusal.metadata.contains_key(LOST_ENTRY)
+}
+
+/// The maximum number of remembered greetings. Beyond it they are forgotten, which only causes an extra wakeup.
+const GREETED_MAX: usize = 64;
+
+/// The admission state, stored in the log's database.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Stored {
-    pub(super) folder: String,
-    pub(super) part: Participation,
+struct Stored {
+    folder: String,
+    part: Participation,
     #[serde(default, rename = "verdict")]
     exclusion: Option<Exclusion>,
     #[serde(default)]
-    pub(super) loss: Option<Loss>,
+    loss: Option<Loss>,
 }
 
-/// Why a folder that took part sits out.
+impl Stored {
+    /// Returns whether a call for `target` ends this generation, because the caller knows an id that the directory has lost.
+    fn is_ended_by(&self, target: &str) -> bool {
+        let same = generation::is_same_dir(target, &self.folder);
+        match self.loss {
+            Some(Loss::Log) => !target.is_empty(),
+            _ => same && target != self.folder && !generation::follows(&self.folder, target),
+        }
+    }
+}
+
+/// The reason why a former voter is non-voting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Loss {
-    /// Its log is gone, and its id with it: the next call tells that.
+enum Loss {
+    /// The log is lost, and the directory id with it. The next call reveals that id.
     Log,
-    /// It has drawn a new id since.
+    /// The directory has drawn a new id since the loss.
     Known,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Participation {
-    /// Nobody has let it in yet.
+    /// The directory is not admitted yet.
     None,
-    /// The same, and the group is known to exist: it cannot be founded again.
+    /// The directory is not admitted yet, and the group is known to exist, so it must not be founded again.
     Late,
-    /// It founded the group, with the managers that its configuration names.
+    /// The directory founded the group, with the configured initial managers.
     Founder,
-    /// It was let in by others.
+    /// The directory was admitted by other managers.
     Member,
 }
 
@@ -67,14 +94,15 @@ impl Participation {
     }
 }
 
-/// Why this manager can never take part with this folder. The text says what to do.
+/// The reason why this manager cannot take part with this data directory. The text tells the operator what to do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Exclusion {
-    /// The managers removed it.
+    /// The manager was removed from the group.
     Removed(String),
-    /// It took part with another folder before.
+    /// The group knows this manager with another directory.
     Replaced(String),
-    /// Somebody has seen later tables than this folder has. Nothing of it is stored: a later start may find newer contents here.
+    /// A node or manager has seen newer tables than this directory has. This exclusion is not stored, because a later start may find newer
+    /// contents in the directory.
     SetBack(String),
 }
 
@@ -86,9 +114,9 @@ impl Exclusion {
     }
 }
 
-/// Which folders a call between managers names; empty: a version without folder ids, or not known.
+/// The directory ids in a call between managers. An id is empty if it is unknown, or if the caller's version has none.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Folders<'a> {
+pub(super) struct DirIds<'a> {
     pub(super) from: &'a str,
     pub(super) target: &'a str,
 }
@@ -101,18 +129,18 @@ pub(crate) struct Admission {
     log: Mutex<Option<Log>>,
     view: OnceLock<TablesView>,
     exclusion: watch::Sender<Option<Exclusion>>,
-    /// What a manager that does not take part yet waits for.
-    waits_for: watch::Sender<String>,
+    /// The condition that this manager is waiting for before it can take part.
+    set_waiting: watch::Sender<String>,
     opened: Instant,
-    /// When a leader last called, if one has.
-    leader_heard: Mutex<Option<Instant>>,
-    /// The managers that have asked who is here, and their folders.
-    met: Mutex<BTreeMap<u64, String>>,
-    news: Notify,
+    /// The time of the last call from a leader.
+    leader_contact: Mutex<Option<Instant>>,
+    /// The managers that have greeted this one, with their directory ids.
+    greeted: Mutex<BTreeMap<u64, String>>,
+    wakeup: Notify,
 }
 
 impl Admission {
-    /// `new`: the folder was made just now. One of an earlier version has no id yet, and has taken part.
+    /// `new` says that the directory was just created. An existing directory without an id is of an earlier version, and has taken part.
     pub(super) fn open(log: Log, manager: u64, new: bool) -> io::Result<Admission> {
         let stored = match log.admission()? {
             Some(stored) => stored,
@@ -139,15 +167,15 @@ impl Admission {
             log: Mutex::new(Some(log)),
             view: OnceLock::new(),
             exclusion: watch::Sender::new(exclusion),
-            waits_for: watch::Sender::new(String::new()),
+            set_waiting: watch::Sender::new(String::new()),
             opened: Instant::now(),
-            leader_heard: Mutex::default(),
-            met: Mutex::default(),
-            news: Notify::new(),
+            leader_contact: Mutex::default(),
+            greeted: Mutex::default(),
+            wakeup: Notify::new(),
         })
     }
 
-    /// Writes into a new log that it stands in the place of one that is gone.
+    /// Marks a new log as the replacement of a lost one.
     pub(super) fn begin_without_log(log: &Log) -> io::Result<()> {
         log.save_admission(&Stored {
             folder: StoreId(rand::random()).to_string(),
@@ -157,23 +185,19 @@ impl Admission {
         })
     }
 
-    pub(super) fn stored(&self) -> MutexGuard<'_, Stored> {
-        self.stored.lock()
-    }
-
-    /// Wakes when something else is stored.
+    /// Wakes when the stored state changes.
     pub(super) fn changes(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
     }
 
-    /// By what it has applied, this manager needs nobody for a majority.
+    /// Returns whether this manager is the only voter in the applied membership.
     pub(super) fn is_the_only_voter(&self) -> bool {
         let alone = |view: &TablesView| view.members().0.voter_ids().eq([self.manager]);
         self.view.get().is_some_and(alone)
     }
 
-    /// From now on the tables tell which folders the others have.
-    pub(super) fn look_at(&self, view: TablesView) {
+    /// Sets the tables in which the directory ids of other managers are looked up.
+    pub(super) fn set_view(&self, view: TablesView) {
         if self.view.set(view).is_err() {
             unreachable!("a group has one view");
         }
@@ -183,7 +207,7 @@ impl Admission {
         self.log.lock().take();
     }
 
-    pub(super) fn folder(&self) -> String {
+    pub(super) fn dir_id(&self) -> String {
         self.stored.lock().folder.clone()
     }
 
@@ -191,8 +215,8 @@ impl Admission {
         self.stored.lock().part
     }
 
-    /// With which folder that manager is in the group; empty where the tables here do not say it.
-    pub(super) fn folder_of(&self, manager: u64) -> String {
+    /// Returns the directory id that the local tables bind to the manager, or an empty string.
+    pub(super) fn bound_dir_id(&self, manager: u64) -> String {
         let name = format!("{FOLDER_BINDINGS}{manager}");
         let bound = self
             .view
@@ -201,60 +225,61 @@ impl Admission {
         bound.unwrap_or_default()
     }
 
-    /// Judges a call that is for this manager, of its group.
-    pub(super) fn admit(&self, call: Folders<'_>) -> Result<(), Failure> {
-        self.notice_loss(call.target)?;
+    /// Checks the directory ids of a call whose group and target manager are already verified.
+    pub(super) fn admit(&self, call: DirIds<'_>) -> Result<(), Failure> {
+        self.detect_rollback(call.target)?;
         let stored = self.stored.lock().clone();
         let known = call.target == stored.folder;
-        // The caller's tables may be behind, and name an earlier life.
-        let another = !call.target.is_empty() && !lives::of_one_folder(call.target, &stored.folder);
+        // The caller's tables may be behind, and name an earlier generation.
+        let another =
+            !call.target.is_empty() && !generation::is_same_dir(call.target, &stored.folder);
         match (known, stored.part.votes()) {
             _ if another => Err(self.replaced()),
             (true, _) if stored.loss.is_some() => Ok(()),
-            _ if stored.loss.is_some() => Err(self.not_taken_in()),
+            _ if stored.loss.is_some() => Err(self.not_readmitted()),
             (_, true) => Ok(()),
-            // A version without folder ids calls whom it knows.
-            _ if known || call.from.is_empty() => self.take_part(Participation::Member),
+            // A version without directory ids calls only managers that are members.
+            _ if known || call.from.is_empty() => self.join(Participation::Member),
             _ => {
                 let id = self.manager;
                 let why =
-                    format!("manager {id} has an empty folder, and no leader has let it in yet");
+                    format!("manager {id} has an empty folder, and no leader has admitted it yet");
                 Err(Failure::no(Reason::Starting, why))
             }
         }
     }
 
-    /// A call of a cluster with the same initial managers, for another folder of this manager. Where the tables here hold
-    /// nothing this manager was emptied, and founded a cluster of its own because its configuration names nobody else.
-    pub(super) fn called_from_another_cluster(&self, call: Folders<'_>) {
+    /// Handles a call from a cluster with the same initial managers that addresses another directory. If the local tables are empty, this
+    /// manager was wiped and founded its own cluster, because its configuration names no other manager.
+    pub(super) fn called_from_another_cluster(&self, call: DirIds<'_>) {
         let holds_nothing = |view: &TablesView| {
-            // An emptied node may have joined.
+            // Nodes do not count, because a wiped node may have joined.
             view.look(|tables| tables.namespaces().next().is_none())
         };
-        let other = !call.target.is_empty() && call.target != self.folder();
+        let other = !call.target.is_empty() && call.target != self.dir_id();
         if other && self.view.get().is_some_and(holds_nothing) {
             self.replaced();
         }
     }
 
-    /// Durably. Whoever was let in meanwhile stays so.
-    pub(super) fn take_part(&self, part: Participation) -> Result<(), Failure> {
+    /// Stores the participation durably, unless the directory already votes or was rolled back.
+    pub(super) fn join(&self, part: Participation) -> Result<(), Failure> {
         let change = |stored: &mut Stored| {
             if !stored.part.votes() && stored.loss.is_none() {
                 stored.part = part;
             }
         };
         self.change(change).map_err(|error| {
-            let why = format!("that this folder takes part is not stored: {error}");
+            let why = format!("cannot store this manager's admission: {error}");
             Failure::no(Reason::StorageFailed, why)
         })?;
         if part.votes() {
-            self.waits_for("");
+            self.set_waiting("");
         }
         Ok(())
     }
 
-    pub(super) fn change(&self, change: impl FnOnce(&mut Stored)) -> io::Result<()> {
+    fn change(&self, change: impl FnOnce(&mut Stored)) -> io::Result<()> {
         let mut stored = self.stored.lock();
         let mut changed = stored.clone();
         change(&mut changed);
@@ -268,63 +293,63 @@ impl Admission {
     }
 }
 
-/// What this manager came to know of itself.
+/// Exclusion, and the status that is reported to the operator.
 impl Admission {
-    /// The group knows this manager's id with another folder.
+    /// Excludes this manager, because the group knows its id with another directory.
     pub(super) fn replaced(&self) -> Failure {
         let id = self.manager;
         let why = format!(
-            "manager {id} is in its group with another data folder than this one, which was empty, is new, or was set back to an earlier \
-             state: it would forget what that one acknowledged. Is a disk not mounted, or does another manager bear the id {id}? Otherwise run `understudy cluster \
-             managers remove {id}`, and add a manager with a new id and an empty folder"
+            "the group knows manager {id} with another data folder. This folder is new, was emptied, or was rolled back, so it lacks \
+             what the manager had acknowledged. Is a disk not mounted, or does another manager use the id {id}? Otherwise run \
+             `understudy cluster managers remove {id}`, and add a manager with a new id and an empty folder"
         );
         self.exclude(Exclusion::Replaced(why.clone()));
         Failure::no(Reason::NotAllowed, why)
     }
 
-    /// The group has removed this manager. `managers`: who is in it now.
+    /// Excludes this manager, because the group has removed it. `managers` lists the current members.
     pub(super) fn removed(&self, managers: &str) {
         let id = self.manager;
         let why = format!(
-            "manager {id} was removed from its cluster, whose managers are {managers}. Its id and its data folder are not used \
-             again: to have a manager here, start one with a new id and an empty folder, and add it"
+            "manager {id} was removed from its cluster, whose managers are {managers}. Its id and its data folder cannot be reused: to \
+             run a manager here, start one with a new id and an empty folder, and add it"
         );
         self.exclude(Exclusion::Removed(why));
     }
 
-    /// `who` goes by tables with which the managers began anew.
+    /// Excludes this manager, because `who` has seen tables from a recovery that left this manager out.
     pub(super) fn recovered_without(&self, who: &str) -> Failure {
         let id = self.manager;
         let why = format!(
-            "the managers of this cluster were recovered without manager {id}, as {who} tells. Its id and its data folder are not used \
-             again: to have a manager here, start one with a new id and an empty folder, and add it"
+            "the managers of this cluster were recovered without manager {id}, as reported by {who}. Its id and its data folder cannot \
+             be reused: to run a manager here, start one with a new id and an empty folder, and add it"
         );
         self.exclude(Exclusion::Removed(why.clone()));
         Failure::no(Reason::Stopping, why)
     }
 
-    /// Nodes know this manager as one of that cluster, and it has founded another one, in which nothing is.
-    pub(super) fn was_of(&self, cluster: ClusterId) {
+    /// Excludes this manager, because nodes know it as a manager of `cluster` while it has founded another, empty cluster.
+    pub(super) fn wrong_cluster(&self, cluster: ClusterId) {
         let id = self.manager;
         self.exclude(Exclusion::SetBack(format!(
-            "manager {id} was in cluster {cluster}, as nodes tell, and its data folder was empty: is a disk not mounted? If the folder is \
-             lost, replace this manager by one with a new id. It has founded a cluster of its own, which holds nothing and ends with it"
+            "nodes report that manager {id} was in cluster {cluster}, but its data folder was empty: is a disk not mounted? If the \
+             folder is lost, replace this manager by one with a new id. It has founded an empty cluster of its own, which ends with it"
         )));
     }
 
-    /// `seen`: who has seen what this manager has lost.
-    pub(super) fn set_back(&self, seen: &str) -> Failure {
+    /// Excludes this leader, because it lacks committed changes. `seen` describes the evidence.
+    pub(super) fn exclude_rolled_back(&self, seen: &str) -> Failure {
         let id = self.manager;
         let why = format!(
-            "manager {id} leads, and has lost changes that a majority had agreed on: {seen}. Its data folder was set back to an earlier \
-             state. If another manager has a newer folder, start that one. Otherwise `understudy cluster managers recover` makes new \
-             managers of this folder and what the nodes know"
+            "manager {id} leads, but has lost committed changes: {seen}. Its data folder was rolled back to an earlier state. If \
+             another manager has a newer folder, start that one. Otherwise run `understudy cluster managers recover`, which rebuilds \
+             the managers from this folder and the nodes' state"
         );
         self.exclude(Exclusion::SetBack(why.clone()));
         Failure::no(Reason::Stopping, why)
     }
 
-    /// The first one holds, also after a restart.
+    /// Only the first exclusion counts. Except for a rollback, it also holds after a restart.
     fn exclude(&self, exclusion: Exclusion) {
         if self.exclusion.borrow().is_some() {
             return;
@@ -333,7 +358,7 @@ impl Admission {
         if lasts
             && let Err(error) = self.change(|stored| stored.exclusion = Some(exclusion.clone()))
         {
-            tracing::error!(%error, "why this manager ends is not stored");
+            tracing::error!(%error, "raft: cannot store this manager's exclusion");
         }
         self.exclusion.send_if_modified(|known| {
             let first = known.is_none();
@@ -346,31 +371,31 @@ impl Admission {
         self.exclusion.subscribe()
     }
 
-    /// Told once in the log, and by whoever asks.
-    pub(super) fn waits_for(&self, what: &str) {
-        let news = self.waits_for.send_if_modified(|known| {
-            let news = known != what;
+    /// Publishes what this manager is waiting for, and logs each change once.
+    pub(super) fn set_waiting(&self, what: &str) {
+        let changed = self.set_waiting.send_if_modified(|known| {
+            let changed = known != what;
             what.clone_into(known);
-            news
+            changed
         });
-        if news && !what.is_empty() {
-            tracing::info!("waiting: {what}");
+        if changed && !what.is_empty() {
+            tracing::info!("raft: waiting: {what}");
         }
     }
 
     pub(super) fn waiting(&self) -> watch::Receiver<String> {
-        self.waits_for.subscribe()
+        self.set_waiting.subscribe()
     }
 
-    /// `at`: when the call arrived. Its answer may have waited for the disk.
-    pub(super) fn leader_called(&self, at: Instant) {
-        let mut heard = self.leader_heard.lock();
-        *heard = (*heard).max(Some(at));
+    /// `at` is the arrival time of the call, because the response may have waited for the disk.
+    pub(super) fn on_leader_call(&self, at: Instant) {
+        let mut last = self.leader_contact.lock();
+        *last = (*last).max(Some(at));
     }
 
-    /// `None`: no leader has called since this process started.
+    /// Returns `None` if no leader has called since this process started.
     pub(super) fn leader_silent_for(&self) -> Option<Duration> {
-        self.leader_heard.lock().map(|at| at.elapsed())
+        self.leader_contact.lock().map(|at| at.elapsed())
     }
 
     pub(super) fn no_leader_since(&self) -> Duration {
@@ -378,21 +403,83 @@ impl Admission {
         silent_for.unwrap_or_else(|| self.opened.elapsed())
     }
 
-    /// Another manager asked who is here. Whoever waits for others is woken by the first time only: two that wait would
-    /// otherwise keep each other awake.
+    /// Records a greeting. Only the first greeting of a manager causes a wakeup, because two waiting managers would otherwise keep waking
+    /// each other.
     pub(super) fn on_greeted_by(&self, manager: u64, folder: &str) {
-        let mut met = self.met.lock();
-        if met.len() >= MET_MAX {
-            met.clear();
+        let mut greeted = self.greeted.lock();
+        if greeted.len() >= GREETED_MAX {
+            greeted.clear();
         }
-        let known = met.insert(manager, folder.to_string());
+        let known = greeted.insert(manager, folder.to_string());
         if known.as_deref() != Some(folder) {
-            self.news.notify_waiters();
+            self.wakeup.notify_waiters();
         }
     }
 
-    /// Wakes when a manager shows itself.
-    pub(super) fn news(&self) -> &Notify {
-        &self.news
+    /// Wakes when a new manager greets this one, or a manager requests readmission.
+    pub(super) fn wakeup(&self) -> &Notify {
+        &self.wakeup
     }
+}
+
+/// The steps of `set_back` at the manager that was rolled back.
+impl Admission {
+    /// Performs step 1 if a call for the directory id `target` reveals a rollback.
+    pub(super) fn detect_rollback(&self, target: &str) -> Result<(), Failure> {
+        if !self.stored.lock().is_ended_by(target) {
+            return Ok(());
+        }
+        if !self.is_rolled_back() && self.is_the_only_voter() {
+            return Err(self.replaced());
+        }
+        let mut changed = false;
+        let next_generation = |stored: &mut Stored| {
+            // Another call may have come first.
+            changed = stored.is_ended_by(target);
+            if changed {
+                stored.folder = generation::next_id(target);
+                stored.part = Participation::Late;
+                stored.loss = Some(Loss::Known);
+            }
+        };
+        self.change(next_generation).map_err(not_stored)?;
+        if changed {
+            tracing::warn!(
+                folder = self.dir_id(),
+                "raft: this manager's data folder was rolled back, and lacks acknowledged entries; it does not vote until it is \
+                 readmitted"
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns whether this manager was rolled back and is not readmitted yet.
+    pub(super) fn is_rolled_back(&self) -> bool {
+        self.stored.lock().loss.is_some()
+    }
+
+    /// Returns the refusal that a rolled-back manager sends.
+    pub(super) fn not_readmitted(&self) -> Failure {
+        let why = "this manager was rolled back, and is not readmitted yet";
+        Failure::no(Reason::Starting, why).with(NEW_FOLDER, self.dir_id())
+    }
+
+    /// Performs step 3. `bound` is this manager's directory id in its own tables.
+    pub(super) fn finish_readmission(&self, bound: &str) -> Result<(), Failure> {
+        if self.dir_id() != bound {
+            return Ok(());
+        }
+        // The sync covers the log and the vote too.
+        let readmit = |stored: &mut Stored| {
+            if stored.folder == bound {
+                (stored.part, stored.loss) = (Participation::Member, None);
+            }
+        };
+        self.change(readmit).map_err(not_stored)
+    }
+}
+
+fn not_stored(error: std::io::Error) -> Failure {
+    let why = format!("cannot store this manager's admission: {error}");
+    Failure::no(Reason::StorageFailed, why)
 }

@@ -1,82 +1,91 @@
-//! What a manager asks the others while no leader calls it: whether the group has still to be founded, and whether it is
-//! in the group at all.
+//! Probes the other managers while no leader calls this one: does the group still have to be founded, and is this manager still in it?
 //!
-//! A group is founded once, by the managers that the configuration names. One with an empty folder may do it only when a
-//! majority of them, itself included, has no log either, and none that answers has one: otherwise the group exists, and a
-//! leader has to let it in (`admission`). A manager that was removed hears no leader any more; the others know why. And managers that
-//! all have other addresses by now hear none before they have found each other (`moved`).
+//! The initial managers of the configuration found the group once. A manager with an empty data directory may found it only if a majority
+//! of them, itself included, has no log, and no responding manager has one. Otherwise the group exists, and its leader has to admit the
+//! manager (`admission`). A removed manager gets no more calls from a leader, and learns the reason from the others. Managers whose
+//! addresses have all changed have no leader until they find each other (`moved`).
 //!
-//! A manager whose `initial_managers` name only itself founds a cluster at once. If its folder was emptied, others know better: managers
-//! that call it with the id of another folder, and nodes that tell as which manager of their cluster they know it. Then it ends with status
-//! 3, unless the new cluster has a namespace by now. Nodes of the old cluster wait meanwhile.
+//! A manager whose `initial_managers` name only itself founds a cluster at once. If its directory was wiped, it finds out from managers
+//! that address it by another directory id, or from nodes that know it as a manager of their cluster. It then exits with status 3, unless
+//! the new cluster already has a namespace. The nodes of the old cluster wait meanwhile.
 
 use super::admission::Participation;
-use super::group::{Group, StartError};
-use super::lives;
-use super::probe::ProbeResult;
+use super::generation;
+use super::member::Member;
+use super::moved::find_moved;
+use super::probe::{ProbeResult, Prober};
+use super::set_back::run_elections;
 use super::types::ManagerNode;
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use openraft::errors::{InitializeError, RaftError};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use understudy_proto::v1::GreetResponse;
 use understudy_proto::v1::greet_response::Standing;
 
-/// Between two rounds while the group is to be founded. A manager that starts asks by itself, which ends the pause.
+/// The pause between two rounds of probes before founding. A greeting from a manager that has just started ends the pause.
 const FOUNDING_PAUSE: Duration = Duration::from_millis(100);
 const PAUSE: Duration = Duration::from_millis(500);
-/// Longer than it takes to elect a leader.
+/// The silence of a leader after which the others are probed. An election takes less time.
 const LEADER_SILENT: Duration = Duration::from_secs(1);
-const ANSWER_LIMIT: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The time that a starting manager waits for reports before it enables elections. Running peers respond at once.
+const STARTUP_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Ends with the group, or once it is certain that this manager cannot take part.
-pub(super) async fn bootstrap(group: Group) {
-    let admission = group.identity().admission();
-    let initial = &group.config().initial_managers;
-    while !group.has_stopped() && admission.exclusion().borrow().is_none() {
-        let news = admission.news().notified();
+/// Runs until the group stops or this manager is excluded.
+pub(super) async fn bootstrap(prober: Prober) {
+    let member = &prober.member;
+    let admission = member.admission();
+    let initial = &member.config.initial_managers;
+    while !member.has_stopped() && admission.exclusion().borrow().is_none() {
+        let greeted = admission.wakeup().notified();
         let founding = admission.part() == Participation::None && !initial.is_empty();
         if founding {
-            found(&group, initial).await;
+            found(&prober, initial).await;
         } else if admission.part() == Participation::None {
-            let id = group.id();
-            admission.waits_for(&format!(
-                "nobody has added this manager yet, and it has no initial_managers: `understudy cluster managers add {id}`"
+            let id = member.id();
+            admission.set_waiting(&format!(
+                "this manager has no initial_managers and has not been added yet: run `understudy cluster managers add {id}`"
             ));
-        } else if !group.leader().here && admission.no_leader_since() > LEADER_SILENT {
-            check_still_member(&group).await;
-            group.find_moved().await;
+        } else if !member.leader().here && admission.no_leader_since() > LEADER_SILENT {
+            check_still_member(&prober).await;
+            find_moved(member).await;
         }
         let pause = if founding { FOUNDING_PAUSE } else { PAUSE };
-        let _ = tokio::time::timeout(pause, news).await;
+        let _ = tokio::time::timeout(pause, greeted).await;
     }
 }
 
-async fn found(group: &Group, initial: &BTreeMap<u64, ManagerNode>) {
-    let admission = group.identity().admission();
+async fn found(prober: &Prober, initial: &BTreeMap<u64, ManagerNode>) {
+    let member = &prober.member;
+    let admission = member.admission();
     let mut without_log = 1;
-    for found in probe_all(group, initial).await {
+    for found in probe_all(prober, initial).await {
         match found {
             ProbeResult::OlderManager => without_log += 1,
-            ProbeResult::Manager(met) if group.identity().check(&met.cluster_id).is_err() => {
-                let id = met.manager;
-                admission.waits_for(&format!(
-                    "manager {id} is of another cluster, or has another list of initial managers: give all the same list, and restart \
-                     those that had another"
+            ProbeResult::Manager(greeting)
+                if member.identity.check(&greeting.cluster_id).is_err() =>
+            {
+                let id = greeting.manager;
+                admission.set_waiting(&format!(
+                    "manager {id} belongs to another cluster, or has another list of initial managers: give all managers the same \
+                     list, and restart those that had another"
                 ));
             }
-            ProbeResult::Manager(met) if is_excluded(group, &met) => return,
-            ProbeResult::Manager(met) if met.last_index.is_none_or(|index| index == 0) => {
+            ProbeResult::Manager(greeting) if is_excluded(member, &greeting) => return,
+            ProbeResult::Manager(greeting)
+                if greeting.last_index.is_none_or(|index| index == 0) =>
+            {
                 without_log += 1
             }
-            ProbeResult::Manager(met) => {
-                admission.waits_for(&format!(
-                    "this folder is empty, and manager {} has a log: the leader has to let this manager in",
-                    met.manager
+            ProbeResult::Manager(greeting) => {
+                admission.set_waiting(&format!(
+                    "this folder is empty, and manager {} has a log: the leader has to admit this manager",
+                    greeting.manager
                 ));
-                // In the folder too: when the one that has a log is down, the others could found the group again.
-                if let Err(failure) = admission.take_part(Participation::Late) {
-                    tracing::error!(%failure, "cannot take part");
+                // This is stored, because otherwise the empty managers could found the group again while the one with a log is down.
+                if let Err(failure) = admission.join(Participation::Late) {
+                    tracing::error!(%failure, "raft: cannot record that the group exists");
                 }
                 return;
             }
@@ -85,66 +94,70 @@ async fn found(group: &Group, initial: &BTreeMap<u64, ManagerNode>) {
     }
     if without_log <= initial.len() / 2 {
         let all = initial.len();
-        admission.waits_for(&format!(
-            "{without_log} of {all} initial managers can be reached, and a majority founds the group"
+        admission.set_waiting(&format!(
+            "{without_log} of {all} initial managers are reachable, and founding the group needs a majority"
         ));
     } else if admission.part() == Participation::None
-        && let Err(error) = found_group(group).await
+        && let Err(error) = found_group(member).await
     {
-        tracing::error!(%error, "the group cannot be founded");
+        tracing::error!(%error, "raft: cannot found the group");
     }
 }
-
-/// Each initial manager does it with the same list, which is safe; where there is a log already it changes nothing.
-pub(super) async fn found_group(group: &Group) -> Result<(), StartError> {
-    let unusable = |why: String| StartError::FolderUnusable(why);
-    let admission = group.identity().admission();
-    admission.waits_for("");
-    let founder = admission.take_part(Participation::Founder);
-    founder.map_err(|failure| unusable(failure.message))?;
+/// Initialises Raft. Every initial manager does so with the same list, which is safe. An existing log is left unchanged.
+pub(super) async fn found_group(member: &Member) -> Result<(), String> {
+    let admission = member.admission();
+    admission.set_waiting("");
+    let founder = admission.join(Participation::Founder);
+    founder.map_err(|failure| failure.message)?;
     if admission.part() == Participation::Member {
         return Ok(());
     }
-    let initial = group.config().initial_managers.clone();
-    match group.raft().initialize(initial).await {
+    let initial = member.config.initial_managers.clone();
+    match member.raft.initialize(initial).await {
         Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
-        Err(error) => Err(unusable(error.to_string())),
+        Err(error) => Err(error.to_string()),
     }
 }
 
-pub(super) async fn check_still_member(group: &Group) {
-    let mut others = group.config().initial_managers.clone();
-    let members = group.membership();
+fn known_managers(member: &Member) -> BTreeMap<u64, ManagerNode> {
+    let mut others = member.config.initial_managers.clone();
+    let members = member.membership();
     let members = members.membership().nodes();
     others.extend(members.map(|(id, node)| (*id, node.clone())));
-    for found in probe_all(group, &others).await {
-        if let ProbeResult::Manager(met) = found
-            && is_excluded(group, &met)
+    others
+}
+
+/// Asks the other managers whether this one was removed or replaced.
+pub(super) async fn check_still_member(prober: &Prober) {
+    let member = &prober.member;
+    for found in probe_all(prober, &known_managers(member)).await {
+        if let ProbeResult::Manager(greeting) = found
+            && is_excluded(member, &greeting)
         {
             return;
         }
     }
 }
 
-/// Whether the answer says that this manager can take part no more. One that has applied less of the log than this
-/// manager's list of managers comes from does not know it.
-fn is_excluded(group: &Group, met: &GreetResponse) -> bool {
-    let admission = group.identity().admission();
-    match met.caller() {
-        // An earlier version takes each new id of a folder for another folder.
-        Standing::OtherFolder if lives::life(&admission.folder()) > 0 => false,
+/// Excludes this manager if the response says that it was removed or replaced. A removal is believed only if the responder has applied the
+/// log entry of this manager's current membership.
+fn is_excluded(member: &Member, greeting: &GreetResponse) -> bool {
+    let admission = member.admission();
+    match greeting.caller() {
+        // An earlier version mistakes each new generation of a directory for another directory.
+        Standing::OtherFolder if generation::generation(&admission.dir_id()) > 0 => false,
         Standing::OtherFolder => {
             admission.replaced();
             true
         }
         Standing::Removed => {
-            let members = group.membership();
+            let members = member.membership();
             let knows = members
                 .log_id()
                 .as_ref()
-                .is_none_or(|id| met.applied >= id.index);
+                .is_none_or(|id| greeting.applied >= id.index);
             if knows {
-                admission.removed(&met.managers);
+                admission.removed(&greeting.managers);
             }
             knows
         }
@@ -152,9 +165,31 @@ fn is_excluded(group: &Group, met: &GreetResponse) -> bool {
     }
 }
 
-/// All but this one, at the same time. Who answers for another manager than it should is nobody.
-async fn probe_all(group: &Group, managers: &BTreeMap<u64, ManagerNode>) -> Vec<ProbeResult> {
-    let others = managers.iter().filter(|(id, _)| **id != group.id());
-    let asked = others.map(|(id, node)| group.probe_manager(*id, node, ANSWER_LIMIT));
-    join_all(asked).await
+/// Probes all other managers concurrently. A response from the wrong manager counts as unreachable.
+async fn probe_all(prober: &Prober, managers: &BTreeMap<u64, ManagerNode>) -> Vec<ProbeResult> {
+    let others = managers.iter().filter(|(id, _)| **id != prober.member.id());
+    let probes = others.map(|(id, node)| prober.probe_manager(*id, node, PROBE_TIMEOUT));
+    join_all(probes).await
+}
+
+/// Founds the group if no other manager has to be asked: this manager founded it before, or is the only initial manager.
+pub(super) async fn found_alone(member: &Member) -> Result<(), String> {
+    let first = match member.admission().part() {
+        Participation::None => member.config.initial_managers.len() == 1,
+        Participation::Founder => !member.config.initial_managers.is_empty(),
+        Participation::Late | Participation::Member => false,
+    };
+    match first {
+        true => found_group(member).await,
+        false => Ok(()),
+    }
+}
+
+/// Asks managers and nodes which tables they have seen, and only then enables elections. Runs until the group stops.
+pub(super) async fn check_then_run_elections(prober: Prober) {
+    let managers = known_managers(&prober.member);
+    // Each probe checks the tables in its response.
+    let probes = join(probe_all(&prober, &managers), prober.outdated.query_nodes());
+    let _ = tokio::time::timeout(STARTUP_CHECK_TIMEOUT, probes).await;
+    run_elections(&prober.member).await;
 }

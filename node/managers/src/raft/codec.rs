@@ -1,7 +1,6 @@
-//! How the manager group's structures become bytes, on disk and between managers.
+//! The encoding of the group's structures, on disk and between managers.
 //!
-//! One leading byte names the format, so that a later one can be told apart; format 1 is MessagePack with field names,
-//! which lets a later version add fields. Nothing here knows what it encodes.
+//! A leading byte names the format. Format 1 is MessagePack with field names, which lets a later version add fields.
 
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
@@ -12,7 +11,7 @@ const FORMAT_MSGPACK: u8 = 1;
 pub(crate) fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
     let mut bytes = vec![FORMAT_MSGPACK];
     rmp_serde::encode::write_named(&mut bytes, value)
-        .map_err(|error| io::Error::other(format!("a structure does not encode: {error}")))?;
+        .map_err(|error| io::Error::other(format!("cannot encode a structure: {error}")))?;
     Ok(bytes)
 }
 
@@ -20,15 +19,15 @@ pub(crate) fn encode_bytes<T: Serialize>(value: &T) -> io::Result<Bytes> {
     encode(value).map(Bytes::from)
 }
 
-/// How many bytes [`encode`] would give.
+/// Returns the length that [`encode`] would produce.
 pub(crate) fn length<T: Serialize>(value: &T) -> io::Result<usize> {
     let mut counted = Counted(1);
     rmp_serde::encode::write_named(&mut counted, value)
-        .map_err(|error| io::Error::other(format!("a structure does not encode: {error}")))?;
+        .map_err(|error| io::Error::other(format!("cannot encode a structure: {error}")))?;
     Ok(counted.0)
 }
 
-/// Keeps nothing of what is written but its length.
+/// A writer that only counts bytes.
 struct Counted(usize);
 
 impl io::Write for Counted {
@@ -45,11 +44,11 @@ impl io::Write for Counted {
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
     match bytes.split_first() {
         Some((&FORMAT_MSGPACK, rest)) => rmp_serde::from_slice(rest)
-            .map_err(|error| invalid(format!("it does not decode: {error}"))),
+            .map_err(|error| invalid(format!("cannot decode the data: {error}"))),
         Some((format, _)) => Err(invalid(format!(
             "format {format} is not known to this version"
         ))),
-        None => Err(invalid("it is empty".to_string())),
+        None => Err(invalid("the data is empty".to_string())),
     }
 }
 
@@ -62,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_structure_comes_back_and_another_format_is_refused() {
+    fn a_structure_round_trips_and_another_format_is_refused() {
         let bytes = encode(&(7u64, "x")).unwrap();
         assert_eq!(length(&(7u64, "x")).unwrap(), bytes.len());
         assert_eq!(

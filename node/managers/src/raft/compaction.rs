@@ -2,18 +2,19 @@
 //!
 //! The task here only triggers snapshots and purges. openraft carries them out, and never purges an entry that no snapshot has.
 
-use super::group::Group;
+use super::settings::RaftSettings;
 use super::snapshot::Snapshots;
+use super::state_machine::Raft;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Between two checks. The log can exceed its limits by what is written in this time, and while a snapshot is made.
+/// The time between two checks. The log can exceed its limits by what is written in this time, and while a snapshot is made.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// The sizes of the entries that the log has. Clones share them, and do not keep the database open.
+/// The sizes of the log's entries. Clones share them, and do not keep the database open.
 #[derive(Clone, Default)]
 pub(super) struct EntrySizes(Arc<Mutex<VecDeque<EntrySize>>>);
 
@@ -55,7 +56,7 @@ impl EntrySizes {
         last.map_or(0, |last| entries[last].end - entries[0].start)
     }
 
-    /// The last entry that has to go, so that the remaining ones up to `index` have at most `kept` bytes.
+    /// Returns the last entry to purge, so that the remaining entries up to `index` have at most `kept` bytes.
     fn last_to_purge(&self, index: Option<u64>, kept: u64) -> Option<u64> {
         let surplus = self.bytes_through(index).saturating_sub(kept);
         let entries = self.0.lock();
@@ -66,9 +67,12 @@ impl EntrySizes {
 }
 
 /// Runs until Raft stops.
-pub(super) async fn limit_log_bytes(group: Group, sizes: EntrySizes, snapshots: Snapshots) {
-    let (raft, settings) = (group.raft().clone(), group.raft_settings().clone());
-    drop(group);
+pub(super) async fn limit_log_bytes(
+    raft: Raft,
+    settings: RaftSettings,
+    sizes: EntrySizes,
+    snapshots: Snapshots,
+) {
     let mut metrics = raft.metrics();
     loop {
         let (snapshot, applied) = {

@@ -1,14 +1,16 @@
-//! What the leading manager does for the nodes: drives the protocol's [`Controller`] and carries out what it decides.
+//! The control task: drives the protocol's [`Controller`], which manages nodes and shards, and executes its actions.
 //!
-//! One task takes heartbeats, answers of nodes, ticks and changes of the tables in turn. Before it gives heartbeats to
-//! the controller it asks the group whether this manager may grant at this moment; when not, they stay unanswered, so
-//! that nodes ask another manager. A manager that does not lead refuses them and says who does.
+//! One task processes node heartbeats, node responses, ticks and changes of the tables in sequence. Before the task passes heartbeats to
+//! the controller, it checks that this manager may grant leases at this moment. If not, the heartbeats stay unanswered, so that the nodes
+//! try another manager. A follower rejects heartbeats and names the leader.
 
 use super::dispatch::Dispatcher;
-use super::features::ask_feature_levels;
-use super::group::{Group, not_leader};
-use super::leader_call::{Distance, LeaderRequest, LeaderResponse};
-use super::leadership::Leadership;
+use super::features::poll_feature_levels;
+use super::group::Group;
+use super::inbox;
+use super::inbox::Event;
+use super::leader_call::{LeaderRequest, LeaderResponse};
+use super::leadership::LeaderStatus;
 use openraft::async_runtime::WatchReceiver;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,98 +18,54 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 use understudy_ports::clock;
 use understudy_proto::failure::{Failure, Reason};
-use understudy_proto::{ClusterId, CopyId, NodeId, ProcessId, Revision, ShardId};
+use understudy_proto::{ClusterId, NodeId, ProcessId};
+use understudy_protocol::control::Warning;
 use understudy_protocol::control::message::{HeartbeatAnswer, HeartbeatRequest};
-use understudy_protocol::control::{
-    Action, ControlSettings, Controller, Degradation, FailoverProgress, Input, Lags, MembersKnow,
-};
+use understudy_protocol::control::{Action, ControlSettings, Controller, Input};
 use understudy_protocol::features::Feature;
 use understudy_protocol::tables::access::GRANTS_FROM_FOUNDING;
 use understudy_protocol::tables::{ClusterSettings, Command, SettingsChange, Tables};
 
-/// What waits for the task; beyond it callers are told `OVERLOADED`.
+/// The capacity of the inbox. When it is full, callers get `OVERLOADED`.
 const EVENTS_MAX: usize = 16_384;
-/// Taken at once: they share one question to the group.
-const EVENTS_PER_TURN: usize = 1_024;
-/// Of a leader: several times in the shortest heartbeat interval.
+/// The maximum number of events in one batch. A batch shares one check of the leader's lease.
+const BATCH_EVENTS_MAX: usize = 1_024;
+/// The leader's tick. Several ticks fit into the shortest heartbeat interval.
 const TICK: Duration = Duration::from_millis(20);
-/// After so long the cluster is founded again, if it is not yet: proposals may fail, and nothing else repeats these.
-const FOUND_AGAIN: Duration = Duration::from_secs(2);
-/// Of a manager that does not lead: it has nothing to do in time, and is woken when that may have changed.
-const REST: Duration = Duration::from_millis(200);
+/// The time after which founding is retried. Proposals can fail, and the controller does not repeat these.
+const FOUNDING_RETRY: Duration = Duration::from_secs(2);
+/// A follower's tick. A follower has no deadlines, and is woken when leadership changes.
+const FOLLOWER_TICK: Duration = Duration::from_millis(200);
 
-/// How this manager leads the cluster.
+/// The settings of the control task.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterControlSettings {
     pub control: ControlSettings,
-    /// This manager's site: nodes of the same are reached by their inside address.
+    /// This manager's site. Nodes of the same site are reached at their inside address.
     pub site: String,
-    /// What the leader that founds the cluster writes into the tables.
+    /// The settings that the founding leader writes into the tables.
     pub founding: SettingsChange,
-    /// A cluster that this manager founds goes by grants: everybody in it has a certificate.
+    /// Whether a cluster that this manager founds enforces access grants. All its members then have certificates.
     pub grants: bool,
 }
 
-/// Where heartbeats and reports go; clones share the task, which ends with the last of them.
+/// A handle to the control task. The task ends when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub struct ClusterControl {
     events: mpsc::Sender<Event>,
 }
 
-/// Does not keep the task alive.
-#[derive(Debug)]
-pub(super) struct WeakClusterControl(mpsc::WeakSender<Event>);
-
-impl WeakClusterControl {
-    pub(super) fn upgrade(&self) -> Option<ClusterControl> {
-        let events = self.0.upgrade()?;
-        Some(ClusterControl { events })
-    }
-}
-
-#[derive(Debug)]
-pub(super) enum Event {
-    Beat {
-        request: Box<HeartbeatRequest>,
-        answer: oneshot::Sender<HeartbeatAnswer>,
-    },
-    Tell(Box<Input>),
-    /// Answered with whether the leader took it.
-    Transfer {
-        shard: ShardId,
-        target: CopyId,
-        answer: oneshot::Sender<bool>,
-    },
-    Orphans(oneshot::Sender<Option<BTreeMap<NodeId, u64>>>),
-    Failover {
-        shard: ShardId,
-        answer: oneshot::Sender<Option<FailoverProgress>>,
-    },
-    Writers {
-        namespace: String,
-        answer: oneshot::Sender<Option<Sites>>,
-    },
-    Distances(oneshot::Sender<BTreeMap<u64, Distance>>),
-    Lags(oneshot::Sender<Option<Lags>>),
-    Degradations(oneshot::Sender<Option<Vec<Degradation>>>),
-    MembersKnow(oneshot::Sender<Option<MembersKnow>>),
-    Behind {
-        revision: Revision,
-        answer: oneshot::Sender<Option<Vec<NodeId>>>,
-    },
-}
-
-/// By shard and site, in thousandths.
-type Sites = BTreeMap<ShardId, BTreeMap<String, u32>>;
-
 impl ClusterControl {
     pub fn start(group: Group, settings: ClusterControlSettings) -> ClusterControl {
         let (events, inbox) = mpsc::channel(EVENTS_MAX);
-        group.set_control(WeakClusterControl(events.downgrade()));
+        group.set_control(events.downgrade());
         let dispatcher = Dispatcher::new(group.clone(), settings.site, events.downgrade());
-        tokio::spawn(ask_feature_levels(group.clone(), events.downgrade()));
+        tokio::spawn(poll_feature_levels(
+            group.prober.clone(),
+            events.downgrade(),
+        ));
         let control = ControlSettings {
-            election_timeout_max: in_micros(group.config().raft.election_timeout_max),
+            election_timeout_max: in_micros(group.config.raft.election_timeout_max),
             ..settings.control
         };
         let worker = Worker {
@@ -124,116 +82,26 @@ impl ClusterControl {
         ClusterControl { events }
     }
 
-    /// The answer to a node's heartbeat. No answer: this manager leads and may not grant.
+    /// Handles a node's heartbeat. Fails if this manager leads but may not grant leases.
     pub async fn heartbeat(&self, request: HeartbeatRequest) -> Result<HeartbeatAnswer, Failure> {
         let (answer, answered) = oneshot::channel();
         let request = Box::new(request);
-        self.send(Event::Beat { request, answer })?;
+        inbox::send(&self.events, Event::Heartbeat { request, answer })?;
         answered.await.map_err(|_| {
             let why = "this manager leads and no quorum acknowledges it at the moment";
             Failure::no(Reason::NoManager, why)
         })
     }
-
-    /// Has an effect at the leader only.
-    pub(super) async fn answer(&self, question: LeaderRequest) -> Result<LeaderResponse, Failure> {
-        match question {
-            LeaderRequest::Silent | LeaderRequest::Lacking { .. } | LeaderRequest::Certificates => {
-                Err(not_leader(&"the group itself answers that"))
-            }
-            LeaderRequest::Transfer { shard, target } => {
-                let (answer, answered) = oneshot::channel();
-                self.send(Event::Transfer {
-                    shard,
-                    target,
-                    answer,
-                })?;
-                match answered.await {
-                    Ok(true) => Ok(LeaderResponse::Taken),
-                    _ => Err(not_leader(&"it takes over, or steps down")),
-                }
-            }
-            LeaderRequest::Orphans => {
-                let (answer, answered) = oneshot::channel();
-                self.send(Event::Orphans(answer))?;
-                let orphans = answered.await.ok().flatten();
-                let orphans = orphans.ok_or_else(|| not_leader(&"it stepped down"))?;
-                Ok(LeaderResponse::Orphans(orphans))
-            }
-            LeaderRequest::Exit(report) => {
-                self.send(Event::Tell(Box::new(Input::ExitReport(report))))?;
-                Ok(LeaderResponse::Taken)
-            }
-            LeaderRequest::Failover { shard } => {
-                let (answer, answered) = oneshot::channel();
-                self.send(Event::Failover { shard, answer })?;
-                let progress = answered.await.map_err(|_| not_leader(&"it stops"))?;
-                Ok(LeaderResponse::Failover(progress))
-            }
-            LeaderRequest::Writers { namespace } => {
-                let (answer, answered) = oneshot::channel();
-                self.send(Event::Writers { namespace, answer })?;
-                let writers = answered.await.ok().flatten();
-                let writers = writers.ok_or_else(|| not_leader(&"it stepped down"))?;
-                Ok(LeaderResponse::Writers(writers))
-            }
-            LeaderRequest::Distances => {
-                let (answer, answered) = oneshot::channel();
-                self.send(Event::Distances(answer))?;
-                let distances = answered.await.map_err(|_| not_leader(&"it stops"))?;
-                Ok(LeaderResponse::Distances(distances))
-            }
-            LeaderRequest::Lags => {
-                let (answer, answered) = oneshot::channel();
-                self.send(Event::Lags(answer))?;
-                let lags = answered.await.ok().flatten();
-                let lags = lags.ok_or_else(|| not_leader(&"it stepped down"))?;
-                Ok(LeaderResponse::Lags(lags))
-            }
-            LeaderRequest::Degradations => {
-                let (answer, answered) = oneshot::channel();
-                self.send(Event::Degradations(answer))?;
-                let found = answered.await.ok().flatten();
-                let found = found.ok_or_else(|| not_leader(&"it stepped down"))?;
-                Ok(LeaderResponse::Degradations(found))
-            }
-            LeaderRequest::Behind { revision } => {
-                let (answer, answered) = oneshot::channel();
-                self.send(Event::Behind { revision, answer })?;
-                let behind = answered.await.ok().flatten();
-                let behind = behind.ok_or_else(|| not_leader(&"it stepped down"))?;
-                Ok(LeaderResponse::Behind(behind))
-            }
-            LeaderRequest::MembersKnow => {
-                let (answer, answered) = oneshot::channel();
-                self.send(Event::MembersKnow(answer))?;
-                let known = answered.await.ok().flatten();
-                let known = known.ok_or_else(|| not_leader(&"it stepped down"))?;
-                Ok(LeaderResponse::MembersKnow(known))
-            }
-        }
-    }
-
-    fn send(&self, event: Event) -> Result<(), Failure> {
-        self.events.try_send(event).map_err(|error| match error {
-            mpsc::error::TrySendError::Full(_) => {
-                Failure::no(Reason::Overloaded, "too many heartbeats and reports wait")
-            }
-            mpsc::error::TrySendError::Closed(_) => {
-                Failure::no(Reason::Stopping, "this manager is stopping")
-            }
-        })
-    }
 }
 
-fn in_micros(length: Duration) -> understudy_protocol::time::Duration {
-    understudy_protocol::time::Duration(length.as_micros() as u64)
+fn in_micros(duration: Duration) -> understudy_protocol::time::Duration {
+    understudy_protocol::time::Duration(duration.as_micros() as u64)
 }
 
-/// What the controller was told of who leads.
+/// The leadership state that the controller last received.
 #[derive(Default, PartialEq)]
 struct LeaderState {
-    leading: Option<Leadership>,
+    leading: Option<LeaderStatus>,
     leader: Option<u64>,
 }
 
@@ -242,24 +110,24 @@ struct Worker {
     controller: Controller,
     known: LeaderState,
     dispatcher: Dispatcher,
-    /// Heartbeats of this turn, by process and sequence.
+    /// The heartbeats of the current batch, by process and sequence.
     waiting: BTreeMap<(ProcessId, u64), oneshot::Sender<HeartbeatAnswer>>,
     founding: SettingsChange,
-    /// As in the settings.
+    /// See [`ClusterControlSettings::grants`].
     grants: bool,
-    /// When this leader last proposed to found the cluster.
+    /// The time at which this leader last proposed to found the cluster.
     founds: Option<Instant>,
 }
 
 impl Worker {
     async fn run(mut self, mut inbox: mpsc::Receiver<Event>) {
-        let mut leadership = self.group.raft().server_metrics();
+        let mut leadership = self.group.raft.server_metrics();
         let mut tick = Instant::now();
-        let mut revisions = self.group.view().revisions();
+        let mut revisions = self.group.view.revisions();
         let mut events = Vec::new();
         loop {
             tokio::select! {
-                count = inbox.recv_many(&mut events, EVENTS_PER_TURN) => {
+                count = inbox.recv_many(&mut events, BATCH_EVENTS_MAX) => {
                     if count == 0 {
                         return;
                     }
@@ -267,11 +135,11 @@ impl Worker {
                 }
                 () = sleep_until(tick) => {
                     self.step(vec![Input::Tick { wall_ms: clock::unix_ms() }]);
-                    self.found_again();
+                    self.retry_founding();
                     let leads = self.known.leading.is_some();
-                    tick = Instant::now() + if leads { TICK } else { REST };
+                    tick = Instant::now() + if leads { TICK } else { FOLLOWER_TICK };
                 }
-                // Whoever asks may hear of it a moment later than this.
+                // The full metrics, which `step` reads, may show the change a moment later.
                 Ok(()) = leadership.changed() => tick = tick.min(Instant::now() + TICK),
                 _ = revisions.changed() => self.step(vec![Input::TablesChanged]),
             }
@@ -284,53 +152,19 @@ impl Worker {
         let mut transfers = Vec::new();
         for event in events {
             match event {
-                Event::Tell(input) => inputs.push(*input),
-                Event::Transfer {
-                    shard,
-                    target,
+                Event::Input(input) => inputs.push(*input),
+                Event::Request {
+                    request: LeaderRequest::Transfer { shard, target },
                     answer,
                 } => {
                     inputs.push(Input::TransferWanted { shard, target });
                     transfers.push(answer);
                 }
-                Event::Orphans(answer) => {
-                    // Who asked may have given up meanwhile.
-                    let _ = answer.send(self.controller.orphans());
+                Event::Request { request, answer } => {
+                    // The caller may have timed out.
+                    let _ = answer.send(self.respond(request));
                 }
-                Event::Failover { shard, answer } => {
-                    let controller = &self.controller;
-                    let look = |tables: &Tables| controller.failover(clock::now(), tables, shard);
-                    let _ = answer.send(self.group.view().look(look));
-                }
-                Event::Writers { namespace, answer } => {
-                    let look = |tables: &Tables| {
-                        let rows = tables.namespaces();
-                        let rows = rows.filter(|row| namespace.is_empty() || row.name == namespace);
-                        self.controller
-                            .writers(rows.flat_map(|row| row.shard_ids()))
-                    };
-                    let _ = answer.send(self.group.view().look(look));
-                }
-                Event::Distances(answer) => {
-                    let _ = answer.send(self.group.distances());
-                }
-                Event::Lags(answer) => {
-                    let look = |tables: &Tables| self.controller.lags(tables);
-                    let _ = answer.send(self.group.view().look(look));
-                }
-                Event::Degradations(answer) => {
-                    let look = |tables: &Tables| self.controller.degradations(clock::now(), tables);
-                    let _ = answer.send(self.group.view().look(look));
-                }
-                Event::Behind { revision, answer } => {
-                    let look = |tables: &Tables| self.controller.behind(tables, revision);
-                    let _ = answer.send(self.group.view().look(look));
-                }
-                Event::MembersKnow(answer) => {
-                    let look = |tables: &Tables| self.controller.members_know(tables);
-                    let _ = answer.send(self.group.view().look(look));
-                }
-                Event::Beat { request, answer } => {
+                Event::Heartbeat { request, answer } => {
                     self.waiting
                         .insert((request.process, request.sequence), answer);
                     beats.push(Input::Heartbeat(*request));
@@ -342,18 +176,54 @@ impl Worker {
         }
         self.step(inputs);
         for answer in transfers {
-            // Who asked may have given up meanwhile.
-            let _ = answer.send(self.controller.acts());
+            // The caller may have timed out.
+            let _ = answer.send(self.controller.acts().then_some(LeaderResponse::Taken));
         }
-        // Who was not answered is told so at once, by the dropped sender.
+        // Dropping the senders fails the unanswered heartbeats at once.
         self.waiting.clear();
     }
 
-    /// Whether heartbeats go to the controller: always on a follower, which refuses them; on a leader only while a
-    /// quorum acknowledges it, asked after they arrived.
+    /// Responds to a request that only reads the controller's state. Returns `None` if this manager has stepped down.
+    fn respond(&self, request: LeaderRequest) -> Option<LeaderResponse> {
+        let (controller, view) = (&self.controller, &self.group.view);
+        match request {
+            LeaderRequest::Orphans => controller.orphans().map(LeaderResponse::Orphans),
+            LeaderRequest::Distances => {
+                let distances = self.group.round_trips().distances(&self.group.config.raft);
+                Some(LeaderResponse::Distances(distances))
+            }
+            request => view.look(|tables| match request {
+                LeaderRequest::Failover { shard } => {
+                    let progress = controller.failover(clock::now(), tables, shard);
+                    Some(LeaderResponse::Failover(progress))
+                }
+                LeaderRequest::Writers { namespace } => {
+                    let rows = tables.namespaces();
+                    let rows = rows.filter(|row| namespace.is_empty() || row.name == namespace);
+                    let shards = rows.flat_map(|row| row.shard_ids());
+                    controller.writers(shards).map(LeaderResponse::Writers)
+                }
+                LeaderRequest::Lags => controller.lags(tables).map(LeaderResponse::Lags),
+                LeaderRequest::Degradations => controller
+                    .degradations(clock::now(), tables)
+                    .map(LeaderResponse::Degradations),
+                LeaderRequest::Behind { revision } => controller
+                    .behind(tables, revision)
+                    .map(LeaderResponse::Behind),
+                LeaderRequest::MembersKnow => controller
+                    .members_know(tables)
+                    .map(LeaderResponse::MembersKnow),
+                // The other requests are handled before they get here.
+                _ => None,
+            }),
+        }
+    }
+
+    /// Returns whether heartbeats go to the controller. On a follower they always do, and the controller rejects them. On a leader they do
+    /// only if a quorum acknowledges the leader, which is checked after the heartbeats arrived.
     async fn may_answer(&mut self, inputs: &mut Vec<Input>) -> bool {
         let before = clock::now();
-        let Some(leading) = self.group.leadership() else {
+        let Some(leading) = self.group.leadership.status() else {
             return true;
         };
         let acknowledged = self.group.acknowledged().await == Some(leading.term);
@@ -363,24 +233,24 @@ impl Worker {
         acknowledged
     }
 
-    /// Tells the controller who leads, then the inputs, and carries out what comes of it.
+    /// Passes leadership changes and then the inputs to the controller, and executes the resulting actions.
     fn step(&mut self, inputs: Vec<Input>) {
-        let news = self.leadership_news();
+        let changes = self.leadership_inputs();
         let mut actions = Vec::new();
         let controller = &mut self.controller;
-        self.group.view().look(|tables| {
-            for input in news.into_iter().chain(inputs) {
+        self.group.view.look(|tables| {
+            for input in changes.into_iter().chain(inputs) {
                 controller.step(clock::now(), tables, input, &mut actions);
             }
         });
         for action in actions {
-            self.carry_out(action);
+            self.execute(action);
         }
     }
 
-    fn leadership_news(&mut self) -> Vec<Input> {
+    fn leadership_inputs(&mut self) -> Vec<Input> {
         let now = LeaderState {
-            leading: self.group.leadership(),
+            leading: self.group.leadership.status(),
             leader: self.group.leader().leader,
         };
         let before = std::mem::replace(&mut self.known, now);
@@ -391,42 +261,46 @@ impl Worker {
             let leader = self.known.leader.map(NodeId);
             return vec![Input::SteppedDown { leader }];
         };
-        let same_term = |old: &Leadership| old.term == leading.term;
+        let same_term = |old: &LeaderStatus| old.term == leading.term;
         let old = before.leading.filter(same_term);
-        let mut news = Vec::new();
+        let mut changes = Vec::new();
         let term = leading.term;
         if old.is_none() {
-            tracing::info!(term, manager = self.group.id(), "this manager leads");
-            news.push(Input::Elected { term });
+            tracing::info!(
+                term,
+                manager = self.group.id(),
+                "raft: this manager became the leader"
+            );
+            changes.push(Input::Elected { term });
         }
         if leading.own_term_applied && !old.is_some_and(|old| old.own_term_applied) {
-            news.push(Input::OwnTermApplied { term });
-            self.found_and_settle();
+            changes.push(Input::OwnTermApplied { term });
+            self.propose_initial_state();
         }
         if leading.closing && !old.is_some_and(|old| old.closing) {
-            news.push(Input::TransferringLeadership);
+            changes.push(Input::TransferringLeadership);
         }
-        news
+        changes
     }
 
-    fn found_again(&mut self) {
-        let is_due = self.founds.is_some_and(|at| at.elapsed() > FOUND_AGAIN);
+    fn retry_founding(&mut self) {
+        let is_due = self.founds.is_some_and(|at| at.elapsed() > FOUNDING_RETRY);
         if !is_due {
             return;
         }
         let leads = self.known.leading.as_ref();
         let leads = leads.is_some_and(|leading| leading.own_term_applied && !leading.closing);
         self.founds = None;
-        if leads && self.group.view().look(|tables| tables.cluster().is_none()) {
-            self.found_and_settle();
+        if leads && self.group.view.look(|tables| tables.cluster().is_none()) {
+            self.propose_initial_state();
         }
     }
 
-    /// What the first leader of a cluster, and one with a longer election timeout, writes into the tables.
-    fn found_and_settle(&mut self) {
+    /// Founds the cluster if necessary, and raises the election timeout in the tables if this leader's is longer.
+    fn propose_initial_state(&mut self) {
         let raft = self.group.raft_settings();
         let own = in_micros(raft.election_timeout_max);
-        let (founded, settings) = self.group.view().look(|tables| {
+        let (founded, settings) = self.group.view.look(|tables| {
             let founded = tables.cluster().is_some();
             (founded, tables.settings().clone())
         });
@@ -438,21 +312,21 @@ impl Worker {
                 lease_ms: None,
                 revision: None,
             });
-            // Every version that speaks TLS knows grants, so nobody is waited for.
-            let (membership, knows) = self.group.view().look(|tables| {
+            // Every version that supports TLS also supports grants, so the level can rise without waiting for other members.
+            let (membership, knows) = self.group.view.look(|tables| {
                 (
                     tables.membership_revision(),
                     tables.may_use(Feature::Access),
                 )
             });
-            // A refusal would end the founding.
+            // The level is raised only if necessary, because a refusal would abort the founding.
             let knows_grants = (self.grants && !knows).then(|| Command::RaiseFeatureLevel {
                 to: Feature::Access.level(),
                 membership,
             });
             self.founds = Some(Instant::now());
             let cluster = ClusterId(rand::random());
-            // In this order: no cluster is founded without what it is to go by.
+            // `Found` comes last, so that no cluster exists without its access rules.
             let founding = grants.into_iter().chain(knows_grants);
             let founding = founding.chain([Command::Found { cluster }]);
             self.dispatcher.propose_in_order(founding);
@@ -460,7 +334,7 @@ impl Worker {
         }
         if settings.election_timeout_max < own {
             change.election_timeout_max = Some(own);
-            // The tables refuse a timeout that is too long for the lease, and then grants would go by the old one.
+            // The tables reject a timeout that is too long for the lease, and leases would then be granted under the old timeout.
             let interval = change.heartbeat_interval;
             let settings = ClusterSettings {
                 heartbeat_interval: interval.unwrap_or(settings.heartbeat_interval),
@@ -472,7 +346,7 @@ impl Worker {
                 let lease_ms = least.as_millis();
                 tracing::warn!(
                     lease_ms,
-                    "the longer election timeout of the managers raises the nodes' lease"
+                    "control: raising the nodes' lease to match the managers' longer election timeout"
                 );
                 change.lease = Some(least);
             }
@@ -482,21 +356,22 @@ impl Worker {
         }
     }
 
-    fn carry_out(&mut self, action: Action) {
+    fn execute(&mut self, action: Action) {
         match action {
             Action::AnswerHeartbeat(answer) => {
                 if let Some(waiting) = self.waiting.remove(&(answer.process, answer.sequence)) {
-                    // The node may have given up meanwhile.
+                    // The node may have timed out.
                     let _ = waiting.send(answer);
                 }
             }
             Action::Propose(command) => {
                 if let Command::RaiseFeatureLevel { to, .. } = &command {
-                    // Grants begin with a level, and have to be wanted before it. It is proposed again.
-                    if self.group.view().look(|tables| tables.cluster().is_none()) {
+                    // Grants take effect with a feature level, so founding has to request them first. The controller proposes the level
+                    // again.
+                    if self.group.view.look(|tables| tables.cluster().is_none()) {
                         return;
                     }
-                    tracing::info!(%to, "all members have the new version, and the feature level has risen: older versions can no longer take part");
+                    tracing::info!(%to, "control: all members have the new version, and the feature level has risen: older versions can no longer join");
                 }
                 let first = self.without_grants(&command);
                 self.dispatcher
@@ -504,20 +379,29 @@ impl Worker {
             }
             Action::Seal(request) => self.dispatcher.seal(request),
             Action::HandOver(request) => self.dispatcher.hand_over(request),
-            Action::Warn(warning) => tracing::warn!(?warning, "the leading manager"),
+            Action::Warn(warning) => match warning {
+                Warning::ClockFar { wall_ms, median_ms } => tracing::warn!(
+                    wall_ms,
+                    median_ms,
+                    "control: this manager's clock is far from the nodes' clocks; the tables' clock is not advanced"
+                ),
+                Warning::StoreFailed { process } => {
+                    tracing::warn!(%process, "control: a node's store accepts no writes; restart the node or replace its disk")
+                }
+            },
             Action::Restart(request) => self.dispatcher.restart(request),
         }
     }
 
-    /// Grants may begin with that level. Where plain text is spoken they would keep everybody out; and managers of an earlier version
-    /// let any client bind the name by which they do.
+    /// Returns a command that unbinds the name which enables grants, if `command` could enable them by mistake. Without TLS, grants would
+    /// lock everybody out, and managers of an earlier version let any client bind that name.
     fn without_grants(&self, command: &Command) -> Option<Command> {
         let raises = matches!(command, Command::RaiseFeatureLevel { .. });
         let is_bound = |tables: &Tables| {
             let begins = !tables.may_use(Feature::Access);
             begins && tables.binding(GRANTS_FROM_FOUNDING).is_some()
         };
-        let unwanted = raises && !self.grants && self.group.view().look(is_bound);
+        let unwanted = raises && !self.grants && self.group.view.look(is_bound);
         unwanted.then(|| Command::Unbind {
             name: GRANTS_FROM_FOUNDING.to_string(),
             revision: None,

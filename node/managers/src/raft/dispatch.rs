@@ -1,10 +1,11 @@
-//! What the leader's [`control`](super::control) sends out: proposals to its own group, seals and hand-overs to nodes.
+//! Sends the control task's output: proposals to the Raft group, and seals (requests to fence an old epoch), hand-overs and restarts to
+//! nodes and agents.
 //!
-//! Each is a task with a limit. None is repeated here: the controller asks again for what still matters. Answers
-//! come back as inputs.
+//! Each request runs in a task with a timeout. Nothing is retried here, because the controller repeats the requests that still matter.
+//! Responses return to the controller as inputs.
 
-use super::control::Event;
 use super::group::Group;
+use super::inbox::Event;
 use super::network::Lane;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -21,24 +22,26 @@ use understudy_proto::v1::replica_client::ReplicaClient;
 use understudy_proto::v1::{ControlRequest, ProcessRequest};
 use understudy_proto::{ClientId, ProcessId, RequestId, Sequence};
 use understudy_protocol::control::Input;
-use understudy_protocol::control::message::{self, HandOverRequest, RestartRequest, SealRequest};
+use understudy_protocol::control::message::{
+    self, HandOverAnswer, HandOverOutcome, HandOverRequest, RestartRequest, SealRequest,
+};
 use understudy_protocol::tables::{Command, Envelope};
 
-/// Proposals under way; beyond it a further one is dropped, and made again later.
+/// The maximum number of proposals in flight. A further one is dropped, and the controller repeats it.
 const PROPOSALS_MAX: usize = 256;
-const PROPOSAL_LIMIT: Duration = Duration::from_secs(5);
-/// Calls to nodes under way; beyond it a further one is dropped, and made again later.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum number of calls to nodes in flight. A further one is dropped, and the controller repeats it.
 const CALLS_MAX: usize = 1_024;
-const SEAL_LIMIT: Duration = Duration::from_secs(2);
-/// A process that is silent for long is not waited for when it has to stop.
+const SEAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The grace period before the agent kills a process. It is short, because the process has already been silent for long.
 const RESTART_GRACE: Duration = Duration::from_secs(1);
-/// That, the kill, and some time for the answer.
-const RESTART_LIMIT: Duration = Duration::from_secs(8);
+/// Covers the grace period, the kill and the response.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(8);
 
 pub(super) struct Dispatcher {
     group: Group,
     site: String,
-    /// Weak: the task that owns this ends when all others have gone.
+    /// The control task's inbox. The sender is weak, so that the task ends when all other senders are gone.
     answers: mpsc::WeakSender<Event>,
     client: ClientId,
     sequence: Sequence,
@@ -69,15 +72,15 @@ impl Dispatcher {
         self.propose_in_order([command]);
     }
 
-    /// Each when the one before it was carried out.
+    /// Proposes each command after the previous one has succeeded.
     pub(super) fn propose_in_order(&mut self, commands: impl IntoIterator<Item = Command>) {
         let Ok(permit) = self.proposals.clone().try_acquire_owned() else {
             return;
         };
-        // A manager may follow for months before it leads, and is forgotten meanwhile.
+        // A manager may follow for months before it leads, and the tables expire its client id meanwhile.
         let client = self
             .group
-            .view()
+            .view
             .look(|tables| tables.id_of_server(self.client));
         let envelope = |command| {
             self.sequence = self.sequence.next();
@@ -91,13 +94,15 @@ impl Dispatcher {
             let _permit = permit;
             for envelope in envelopes {
                 let id = envelope.id;
-                // Here or not at all: another leader has its own controller.
-                match group.propose_here(envelope, PROPOSAL_LIMIT).await {
+                // The proposal is never forwarded, because another leader has its own controller.
+                match group.leadership.propose(envelope, PROPOSAL_TIMEOUT).await {
                     Ok(Ok(_)) => {}
                     Ok(Err(refusal)) => {
-                        return tracing::debug!(%id, %refusal, "the tables refused a proposal");
+                        return tracing::debug!(%id, %refusal, "control: the tables refused a proposal");
                     }
-                    Err(failure) => return tracing::debug!(%id, %failure, "a proposal failed"),
+                    Err(failure) => {
+                        return tracing::debug!(%id, %failure, "control: a proposal failed");
+                    }
                 }
             }
         });
@@ -106,54 +111,55 @@ impl Dispatcher {
     pub(super) fn seal(&self, request: SealRequest) {
         let payload = message::encode(&request);
         let (to, answers) = (request.to, self.answers.clone());
-        self.call(Call::Seal, to, payload, SEAL_LIMIT, move |answer| {
-            give(&answers, message::decode(answer).map(Input::SealAnswer), to);
+        self.call(Call::Seal, to, payload, SEAL_TIMEOUT, move |answer| {
+            deliver(&answers, message::decode(answer).map(Input::SealAnswer), to);
         });
     }
 
     pub(super) fn hand_over(&self, request: HandOverRequest) {
         let payload = message::encode(&request);
         let (to, answers) = (request.to, self.answers.clone());
-        let limit = Duration::from_micros(request.limit.0) + SEAL_LIMIT;
-        self.call(Call::HandOver, to, payload, limit, move |answer| {
-            give(
-                &answers,
-                message::decode(answer).map(Input::HandOverAnswer),
-                to,
-            );
+        let timeout = Duration::from_micros(request.limit.0) + SEAL_TIMEOUT;
+        self.call(Call::HandOver, to, payload, timeout, move |answer| {
+            let answer = message::decode(answer).inspect(log_failed_hand_overs);
+            deliver(&answers, answer.map(Input::HandOverAnswer), to);
         });
     }
 
-    /// Asks the agent of a silent process to start it anew. Its answer changes nothing here: the process registers, or is
-    /// asked about again.
+    /// Asks the agent to restart a silent process. The response is only logged: either the new process registers, or the controller repeats
+    /// the request.
     pub(super) fn restart(&self, request: RestartRequest) {
         let (node, agent) = (request.process.node, request.agent);
-        tracing::warn!(%node, agent, "asks the agent to restart a process that is down or cannot write");
+        tracing::warn!(%node, agent, "control: asking the agent to restart a process that is down or cannot write");
         let Ok(permit) = self.calls.clone().try_acquire_owned() else {
             return;
         };
         // Agents have no ids that would reveal a connection to the wrong one, so each request resolves the name again.
-        let expected = ServerId::new(self.group.identity().cluster(), MemberId::Agent);
-        let channel = match self.group.links().once(&agent) {
+        let expected = ServerId::new(self.group.identity.cluster(), MemberId::Agent);
+        let channel = match self.group.links.once(&agent) {
             Ok(channel) => channel.expecting(expected),
-            Err(why) => return tracing::warn!(%node, agent, why, "that is no address of an agent"),
+            Err(why) => return tracing::warn!(%node, agent, why, "control: invalid agent address"),
         };
         tokio::spawn(async move {
             let _permit = permit;
-            let wish = ProcessRequest {
+            let restart = ProcessRequest {
                 launch_id: request.launch.0,
                 grace_ms: RESTART_GRACE.as_millis() as u64,
                 ..ProcessRequest::default()
             };
             let mut client = AgentClient::new(channel);
-            match tokio::time::timeout(RESTART_LIMIT, client.restart(wish)).await {
-                Ok(Ok(_)) => tracing::info!(%node, agent, "the agent restarted the process"),
+            match tokio::time::timeout(RESTART_TIMEOUT, client.restart(restart)).await {
+                Ok(Ok(_)) => {
+                    tracing::info!(%node, agent, "control: the agent restarted the process")
+                }
                 Ok(Err(status)) => {
                     let why = Failure::from_status(&status)
                         .map_or_else(|| why_no_answer(&agent, &status), |failure| failure.message);
-                    tracing::warn!(%node, agent, why, "the agent did not restart the process");
+                    tracing::warn!(%node, agent, why, "control: the agent did not restart the process");
                 }
-                Err(_) => tracing::warn!(%node, agent, "the agent did not answer in time"),
+                Err(_) => {
+                    tracing::warn!(%node, agent, "control: the restart request to the agent timed out")
+                }
             }
         });
     }
@@ -163,7 +169,7 @@ impl Dispatcher {
         call: Call,
         to: ProcessId,
         payload: Vec<u8>,
-        limit: Duration,
+        timeout: Duration,
         answered: impl FnOnce(&[u8]) + Send + 'static,
     ) {
         let Ok(permit) = self.calls.clone().try_acquire_owned() else {
@@ -174,10 +180,10 @@ impl Dispatcher {
         };
         let group = self.group.clone();
         let member = MemberId::Node(to.node);
-        let channel = match self.group.links().channel(&address, Lane::Calls, member) {
+        let channel = match self.group.links.channel(&address, Lane::Calls, member) {
             Ok(channel) => channel,
             Err(why) => {
-                return tracing::warn!(%to, %address, %why, "a node's address cannot be used");
+                return tracing::warn!(%to, %address, %why, "control: invalid node address");
             }
         };
         tokio::spawn(async move {
@@ -185,30 +191,30 @@ impl Dispatcher {
             let mut client = ReplicaClient::new(channel)
                 .max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX);
-            let asking = async {
+            let sending = async {
                 match call {
                     Call::Seal => client.seal(request).await,
                     Call::HandOver => client.hand_over(request).await,
                 }
             };
-            match tokio::time::timeout(limit, asking).await {
+            match tokio::time::timeout(timeout, sending).await {
                 Ok(Ok(response)) => answered(&response.into_inner().payload),
                 Ok(Err(status)) => {
-                    tracing::debug!(%to, address, %status, "a node did not answer the leader");
+                    tracing::debug!(%to, address, %status, "control: a request to a node failed");
                     let refusal = Failure::from_status(&status);
                     if let Some(seen) = refusal.as_ref().and_then(seen_tables) {
-                        // Whoever ends for it has told.
+                        // An exclusion is reported through `Admission`.
                         let _ = group.heed(seen.into(), &format!("node {}", to.node)).await;
                     }
                 }
-                Err(_) => tracing::debug!(%to, address, "a node did not answer the leader in time"),
+                Err(_) => tracing::debug!(%to, address, "control: a request to a node timed out"),
             }
         });
     }
 
-    /// Where that process is reached, and the request for it. `None`: it is not the node's newest process.
+    /// Returns the address of the process and the request for it, or `None` if it is not the node's newest process.
     fn prepare(&self, to: ProcessId, payload: Vec<u8>) -> Option<(String, ControlRequest)> {
-        self.group.view().look(|tables| {
+        self.group.view.look(|tables| {
             let node = tables.node(to.node).filter(|node| node.process() == to)?;
             let request = ControlRequest {
                 cluster_id: Bytes::copy_from_slice(&tables.cluster()?.to_bytes()),
@@ -222,14 +228,30 @@ impl Dispatcher {
     }
 }
 
-fn give(answers: &mpsc::WeakSender<Event>, answer: Result<Input, String>, from: ProcessId) {
+/// A failed hand-over changes nothing in the tables, so only the leader can log it.
+fn log_failed_hand_overs(answer: &HandOverAnswer) {
+    let failed = answer
+        .hand_overs
+        .iter()
+        .filter(|(_, outcome)| matches!(outcome, HandOverOutcome::Failed));
+    let shards: Vec<u64> = failed.map(|(hand_over, _)| hand_over.shard.0).collect();
+    if !shards.is_empty() {
+        tracing::info!(
+            primary = answer.from.node.0,
+            ?shards,
+            "hand-over: failed; the primary stays"
+        );
+    }
+}
+
+fn deliver(answers: &mpsc::WeakSender<Event>, answer: Result<Input, String>, from: ProcessId) {
     match answer {
         Ok(input) => {
             if let Some(answers) = answers.upgrade() {
-                // A full inbox drops it; the controller asks again.
-                let _ = answers.try_send(Event::Tell(Box::new(input)));
+                // A full inbox drops the input, and the controller repeats its request.
+                let _ = answers.try_send(Event::Input(Box::new(input)));
             }
         }
-        Err(why) => tracing::warn!(%from, %why, "a node's answer does not decode"),
+        Err(why) => tracing::warn!(%from, %why, "control: cannot decode a node's response"),
     }
 }

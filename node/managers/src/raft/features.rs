@@ -1,10 +1,8 @@
-//! What the managers' versions know: a leader asks all of them, itself included, again and again, and raises the
-//! cluster's feature level by the answers.
+//! Polls the feature levels that the managers' versions support. The leader's controller raises the cluster's feature level by them.
 
-use super::control::Event;
-use super::group::Group;
-use super::membership::Manager;
-use super::probe::ProbeResult;
+use super::inbox::Event;
+use super::member::Manager;
+use super::probe::{ProbeResult, Prober};
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,43 +12,41 @@ use understudy_protocol::control::Input;
 use understudy_protocol::features::FeatureLevel;
 
 const PAUSE: Duration = Duration::from_secs(1);
-const ANSWER_LIMIT: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Ends with the group, or with what it tells.
-pub(super) async fn ask_feature_levels(group: Group, control: mpsc::WeakSender<Event>) {
-    while !group.has_stopped() {
-        if group.leader().here {
-            let levels = group.managers_know().await;
+/// Runs until the group or the control task stops.
+pub(super) async fn poll_feature_levels(prober: Prober, control: mpsc::WeakSender<Event>) {
+    while !prober.member.has_stopped() {
+        if prober.member.leader().here {
+            let levels = feature_levels(&prober).await;
             let Some(control) = control.upgrade() else {
                 return;
             };
-            // Where too much waits there already, it is told the next time.
-            let _ = control.try_send(Event::Tell(Box::new(Input::ManagersKnow(levels))));
+            // If the inbox is full, the next poll delivers the levels.
+            let _ = control.try_send(Event::Input(Box::new(Input::ManagersKnow(levels))));
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-impl Group {
-    /// `None`: it does not answer.
-    async fn managers_know(&self) -> BTreeMap<NodeId, Option<FeatureLevel>> {
-        let managers = self.managers().into_iter();
-        let asked = managers.map(|manager| async move {
-            let knows = self.manager_knows(&manager).await;
-            (NodeId(manager.id), knows)
-        });
-        join_all(asked).await.into_iter().collect()
-    }
+/// A manager that does not respond has `None`.
+async fn feature_levels(prober: &Prober) -> BTreeMap<NodeId, Option<FeatureLevel>> {
+    let managers = prober.member.managers().into_iter();
+    let probing = managers.map(|manager| async move {
+        let level = feature_level(prober, &manager).await;
+        (NodeId(manager.id), level)
+    });
+    join_all(probing).await.into_iter().collect()
+}
 
-    async fn manager_knows(&self, manager: &Manager) -> Option<FeatureLevel> {
-        if manager.id == self.id() {
-            return Some(FeatureLevel::KNOWN);
-        }
-        let asked = self.probe_manager(manager.id, &manager.node, ANSWER_LIMIT);
-        match asked.await {
-            ProbeResult::Manager(met) => Some(FeatureLevel::told(met.feature_level)),
-            ProbeResult::OlderManager => Some(FeatureLevel::RELEASED),
-            _ => None,
-        }
+async fn feature_level(prober: &Prober, manager: &Manager) -> Option<FeatureLevel> {
+    if manager.id == prober.member.id() {
+        return Some(FeatureLevel::KNOWN);
+    }
+    let probing = prober.probe_manager(manager.id, &manager.node, PROBE_TIMEOUT);
+    match probing.await {
+        ProbeResult::Manager(greeting) => Some(FeatureLevel::told(greeting.feature_level)),
+        ProbeResult::OlderManager => Some(FeatureLevel::RELEASED),
+        _ => None,
     }
 }

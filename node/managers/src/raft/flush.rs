@@ -1,7 +1,7 @@
-//! The log's writer thread: one synced flush of the write-ahead log for all that wait for one.
+//! The log's writer thread, which does group commit: one sync of the write-ahead log serves all waiters.
 //!
-//! Whoever hands something in has already written it (unsynced), so a flush that begins afterwards covers it. Answers
-//! go out in the order of arrival. After a failed flush nobody knows what the disk holds: every later one fails too.
+//! A waiter has already written its data, unsynced, so any sync that begins afterwards covers it. Waiters complete in the order of arrival.
+//! After a failed sync the disk's contents are unknown, so every later sync fails too.
 
 use super::sync_time::SyncTimes;
 use super::types::TypeConfig;
@@ -15,8 +15,8 @@ use std::time::Instant;
 use tokio::sync::oneshot;
 use understudy_store::wal::{self, Reached};
 
-/// How far the log is durable: noted beside it, and told by each write, so that after a power cut an end that was never
-/// durable is known from one that is missing.
+/// The durable position of the log. The position is recorded in a file beside the log and in each write, so that recovery after a power cut
+/// can distinguish a tail that was never durable from one that is missing.
 pub(super) struct Durable {
     reached: Reached,
     sequence: AtomicU64,
@@ -32,7 +32,7 @@ impl Durable {
         }
     }
 
-    /// What each write begins with.
+    /// Returns a new write batch, which begins with the durable position.
     pub(super) fn batch(&self) -> WriteBatch {
         let mut batch = WriteBatch::default();
         batch.put_log_data(wal::mark(self.sequence.load(Relaxed)));
@@ -55,8 +55,8 @@ impl Durable {
     }
 }
 
-/// Who waits for a flush. One that is dropped unanswered, because the thread has panicked, hears an error: openraft would wait for
-/// ever, and the manager with it.
+/// A caller that waits for a sync. A waiter that is dropped, because the thread has panicked, completes with an error. Otherwise openraft
+/// would wait forever.
 pub(super) struct Waiter(Option<Waiting>);
 
 enum Waiting {
@@ -74,13 +74,13 @@ impl Waiter {
     }
 
     fn answer(mut self, result: io::Result<()>) {
-        self.tell(result);
+        self.complete(result);
     }
 
-    fn tell(&mut self, result: io::Result<()>) {
+    fn complete(&mut self, result: io::Result<()>) {
         match self.0.take() {
             Some(Waiting::Append(flushed)) => flushed.io_completed(result),
-            // Nobody waits any more when the group is being stopped.
+            // The receiver is gone if the group is stopping.
             Some(Waiting::Vote(answer)) => drop(answer.send(result)),
             None => {}
         }
@@ -89,7 +89,7 @@ impl Waiter {
 
 impl Drop for Waiter {
     fn drop(&mut self) {
-        self.tell(Err(thread_ended()));
+        self.complete(Err(thread_ended()));
     }
 }
 
@@ -114,7 +114,7 @@ impl Flusher {
         })
     }
 
-    /// Hands in what is written and waits to be durable.
+    /// Queues a waiter whose data is already written.
     pub(super) fn submit(&self, waiter: Waiter) {
         let queue = self.queue.as_ref().expect("the queue is there until drop");
         if let Err(mpsc::SendError(waiter)) = queue.send(waiter) {
@@ -127,7 +127,7 @@ impl Drop for Flusher {
     fn drop(&mut self) {
         self.queue = None;
         if let Some(thread) = self.thread.take() {
-            // A panic of the thread was already told to all that waited.
+            // After a panic of the thread, all waiters have already received an error.
             let _ = thread.join();
         }
     }
@@ -140,7 +140,7 @@ fn run(db: &DB, durable: &Durable, waiting: &mpsc::Receiver<Waiter>) {
         if failed.is_none() {
             failed = durable.sync(db).err().map(|error| error.to_string());
             if let Some(why) = &failed {
-                tracing::error!(%why, "the manager's log could not be flushed: this manager stops");
+                tracing::error!(%why, "raft: cannot sync the log; this manager stops");
             }
         }
         for waiter in batch {

@@ -1,82 +1,102 @@
-//! The manager group as the rest of the node sees it: propose a command, read the tables, change the managers, stop.
+//! The interface of the manager group: start it, propose a command, read the tables, change the membership.
 //!
-//! Any manager takes any call: one that does not lead passes it to the leader. Commands bear request ids and run once,
-//! so looking for the leader again after a lost answer is safe. Linearizable reads ask the leader for its read index and
-//! wait until this manager has applied it.
+//! Any manager accepts any call, and a follower forwards the call to the leader. Commands carry request ids and run once, so a retry after
+//! a lost response is safe. A linearizable read fetches the leader's read index and waits until this manager has applied it.
 
-use super::admission::{Exclusion, Participation};
-use super::bootstrap::{bootstrap, found_group};
+use super::admission::Exclusion;
+use super::bootstrap::{bootstrap, check_still_member, check_then_run_elections, found_alone};
 use super::compaction::limit_log_bytes;
-use super::control::WeakClusterControl;
-use super::folder::{self, Opened};
+use super::data_dir;
+use super::data_dir::Opened;
+use super::describe::describe;
+use super::event_log::log_group_changes;
 use super::heartbeat::send_heartbeats;
 use super::identity::Identity;
-use super::leader_call::{LeaderCall, LeaderRequest, LeaderResponse, ManagerChange};
-use super::leadership::by_a_round;
+use super::inbox;
+use super::inbox::Event;
+use super::leader_call;
+use super::leader_call::{
+    Leader, LeaderRequest, LeaderResponse, ManagerChange, at_leader, forward,
+};
+use super::leadership::{Answered, Leadership};
+use super::manager_list::list_newer_than;
+use super::member::{Manager, Member, not_leader};
 use super::membership::Changes;
 use super::membership_repair::repair_membership;
+use super::membership_steps::Reconfigurer;
 use super::network::Links;
-use super::outdated::Doubts;
-use super::server::CallCounts;
-use super::settings::{GroupConfig, RaftSettings};
-use super::state_machine::{StateMachine, TablesView};
+use super::outdated::OutdatedCheck;
+use super::probe::Prober;
+use super::round_trips::CHECK_INTERVAL;
+use super::settings::GroupConfig;
+use super::state_machine::{Raft, StateMachine, TablesView};
 use super::sync_time;
-use super::types::{LogId, ManagerNode, Membership, Proposal, Raft, TypeConfig};
+use super::types::{ManagerNode, check_length};
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
-use openraft::raft::linearizable_read::{Linearizer, ReadLogId};
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
-use understudy_ports::identity::{MemberId, OwnId, ServerId};
-use understudy_proto::failure::{Applied, Failure, Reason};
-use understudy_protocol::tables::{Answer, Envelope, Refusal};
+use understudy_proto::failure::{Failure, Reason};
+use understudy_proto::v1::forward_request::Kind;
+use understudy_proto::v1::{ManagerList, ManagersVersion};
+use understudy_proto::{ClusterId, Revision};
+use understudy_protocol::control::describe::{DescribeAnswer, DescribeRequest};
+use understudy_protocol::tables::recovery::{SeenTables, TablesVersion};
+use understudy_protocol::tables::{Envelope, Tables};
 
-/// How long to wait before the leader is looked for again when nothing else tells.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
-/// How long a group that did not form may take to let go of its folder.
-const CLOSED_WITHIN: Duration = Duration::from_secs(5);
+/// The time that a group which failed to start gets to close its data directory.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for confirming the list of managers with the leader. A client tries the next manager after a second.
+const LIST_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// This manager's membership in the group; clones share it.
+/// A handle to the manager group. Clones share all state.
+///
+/// The handle dereferences to the local [`Member`], which has the operations that involve no other manager.
 #[derive(Clone)]
 pub struct Group {
-    inner: Arc<Inner>,
-}
-
-struct Inner {
-    raft: Raft,
-    view: TablesView,
-    links: Links,
-    identity: Arc<Identity>,
-    calls: CallCounts,
-    config: GroupConfig,
+    member: Arc<Member>,
+    pub(super) outdated: Arc<OutdatedCheck>,
+    pub(super) prober: Prober,
+    pub(super) leadership: Arc<Leadership>,
+    pub(super) changes: Arc<Changes>,
+    calls: Arc<CallCounts>,
     recovered: watch::Sender<bool>,
-    /// In this term and before it no heartbeat is answered: leadership is, or was, being handed over.
-    closed_term: AtomicU64,
-    /// It was told to stop, which takes a moment.
-    stops: AtomicBool,
-    /// How long the machine had been suspended when a quorum last confirmed this leader after that, in microseconds.
-    suspended_seen: AtomicU64,
-    log_closed: Mutex<Option<oneshot::Receiver<()>>>,
-    /// What this manager does for the nodes while it leads; set once, when that begins.
-    control: OnceLock<WeakClusterControl>,
-    changes: Changes,
-    doubts: Doubts,
-    /// Drawn at the start.
-    process: u64,
+    /// The inbox of the control task, set once when that task starts. The weak sender does not keep the task alive.
+    control: Arc<OnceLock<mpsc::WeakSender<Event>>>,
 }
 
-/// Why a manager does not start.
+impl Deref for Group {
+    type Target = Member;
+
+    fn deref(&self) -> &Member {
+        &self.member
+    }
+}
+
+/// The numbers of received calls, by kind.
+#[derive(Debug, Default)]
+pub struct CallCounts {
+    pub append: AtomicU64,
+    pub vote: AtomicU64,
+    pub pre_vote: AtomicU64,
+    pub transfer_leader: AtomicU64,
+    pub snapshot: AtomicU64,
+    pub forward: AtomicU64,
+}
+
+/// The reason why a manager cannot start.
 #[derive(Debug)]
 pub enum StartError {
-    /// The process ends with status 3; nothing was changed in the folder.
+    /// The process exits with status 3. The data directory is unchanged.
     FolderUnusable(String),
     Config(String),
-    /// It cannot take part with this folder any more, as it learned in an earlier run.
+    /// An earlier run learned that this data directory is excluded from the group.
     Excluded(Exclusion),
 }
 
@@ -93,8 +113,8 @@ impl fmt::Display for StartError {
 impl std::error::Error for StartError {}
 
 impl Group {
-    /// Opens the folder, rebuilds the tables, and joins or forms the group. The `Raft` service has to be served from
-    /// now on; nothing is answered from the tables before [`Group::recovered`].
+    /// Opens the data directory, rebuilds the tables, and joins or founds the group. The caller must serve the `Raft` service from now on.
+    /// The tables must not be served before [`Group::recovered`].
     pub async fn start(config: GroupConfig) -> Result<Group, StartError> {
         let initial = &config.initial_managers;
         if !initial.is_empty() && !initial.contains_key(&config.id) {
@@ -105,7 +125,7 @@ impl Group {
         }
         config.raft.openraft().map_err(StartError::Config)?;
         let unusable = |error: std::io::Error| StartError::FolderUnusable(error.to_string());
-        let opened = folder::open(&config.folder).map_err(unusable)?;
+        let opened = data_dir::open(&config.folder).map_err(unusable)?;
         let raft = sync_time::settings_for(&config.raft, &config.folder.join("raft"));
         let raft = raft.map_err(unusable)?;
         let config = GroupConfig { raft, ..config };
@@ -133,68 +153,67 @@ impl Group {
             return Err(StartError::Excluded(exclusion));
         }
         let identity = Arc::new(identity);
-        let limit = config.raft.election_timeout_max;
-        let links = Links::new(identity.clone(), config.connector.clone(), limit);
+        let timeout = config.raft.election_timeout_max;
+        let links = Links::new(identity.clone(), config.connector.clone(), timeout);
         let tail = log.last_index();
         let sizes = log.sizes();
         let machine = StateMachine::new(snapshots.clone());
         let view = machine.view();
-        identity.admission().look_at(view.clone());
+        identity.admission().set_view(view.clone());
         let raft = Raft::new(config.id, raft_config, links.clone(), log, machine)
             .await
             .map_err(|error| StartError::FolderUnusable(error.to_string()))?;
-        let group = Group {
-            inner: Arc::new(Inner {
-                raft,
-                view,
-                links,
-                identity,
-                calls: CallCounts::default(),
-                config,
-                recovered: watch::Sender::new(false),
-                closed_term: AtomicU64::new(0),
-                stops: AtomicBool::new(false),
-                suspended_seen: AtomicU64::new(understudy_ports::clock::suspended().0),
-                log_closed: Mutex::new(Some(log_closed)),
-                control: OnceLock::new(),
-                changes: Changes::default(),
-                doubts: Doubts::default(),
-                process: rand::random(),
-            }),
-        };
-        group.raft().runtime_config().elect(false);
-        if let Err(error) = group.found_alone().await {
-            // Whoever tries again finds the folder closed.
-            group.stop(CLOSED_WITHIN).await;
-            return Err(error);
+        let group = Group::new(Arc::new(Member {
+            raft,
+            view,
+            links,
+            identity,
+            config,
+            stopping: AtomicBool::new(false),
+            log_closed: Mutex::new(Some(log_closed)),
+        }));
+        group.raft.runtime_config().elect(false);
+        if let Err(why) = found_alone(&group).await {
+            // A retry must find the data directory closed.
+            group.stop(CLOSE_TIMEOUT).await;
+            return Err(StartError::FolderUnusable(why));
         }
-        tokio::spawn(group.clone().look_around());
+        tokio::spawn(check_then_run_elections(group.prober.clone()));
         tokio::spawn(group.clone().recover(tail));
         tokio::spawn(group.clone().learn_cluster());
-        tokio::spawn(bootstrap(group.clone()));
-        tokio::spawn(repair_membership(group.clone()));
-        tokio::spawn(send_heartbeats(group.clone()));
-        tokio::spawn(limit_log_bytes(group.clone(), sizes, snapshots));
+        tokio::spawn(bootstrap(group.prober.clone()));
+        let steps = group.changes.steps.clone();
+        tokio::spawn(repair_membership(steps, group.outdated.clone()));
+        tokio::spawn(send_heartbeats(group.member.clone()));
+        let (raft, settings) = (group.raft.clone(), group.config.raft.clone());
+        tokio::spawn(limit_log_bytes(raft, settings, sizes, snapshots));
         tokio::spawn(group.clone().watch_round_trips());
         Ok(group)
     }
 
-    /// Founds the group where nobody else has to be asked: this manager did it before, or is the only initial one.
-    async fn found_alone(&self) -> Result<(), StartError> {
-        let first = match self.identity().admission().part() {
-            Participation::None => self.inner.config.initial_managers.len() == 1,
-            Participation::Founder => !self.inner.config.initial_managers.is_empty(),
-            Participation::Late | Participation::Member => false,
+    fn new(member: Arc<Member>) -> Group {
+        let outdated = Arc::new(OutdatedCheck::new(member.clone()));
+        let prober = Prober {
+            member: member.clone(),
+            outdated: outdated.clone(),
         };
-        match first {
-            true => found_group(self).await,
-            false => Ok(()),
+        let leadership = Arc::new(Leadership::new(member.clone(), outdated.clone()));
+        let steps = Arc::new(Reconfigurer::new(prober.clone(), leadership.clone()));
+        Group {
+            member,
+            outdated,
+            prober,
+            leadership,
+            changes: Arc::new(Changes::new(steps)),
+            calls: Arc::default(),
+            recovered: watch::Sender::new(false),
+            control: Arc::default(),
         }
     }
 
-    /// Waits until what this log held at the start is known to be committed or replaced, and is applied.
+    /// Waits until the entries that the log held at the start are either committed and applied, or replaced.
     async fn recover(self, tail: Option<u64>) {
-        let mut metrics = self.inner.raft.metrics();
+        let mut metrics = self.raft.metrics();
         loop {
             let done = {
                 let now = metrics.borrow_and_update();
@@ -206,7 +225,8 @@ impl Group {
                     && applied >= committed
             };
             if done {
-                self.inner.recovered.send_replace(true);
+                self.recovered.send_replace(true);
+                tokio::spawn(log_group_changes(self.member));
                 return;
             }
             if metrics.changed().await.is_err() {
@@ -215,13 +235,13 @@ impl Group {
         }
     }
 
-    /// Keeps the cluster's id when the tables name it.
+    /// Stores the cluster id as soon as the tables have one.
     async fn learn_cluster(self) {
-        let mut revisions = self.inner.view.revisions();
+        let mut revisions = self.view.revisions();
         loop {
-            if let Some(cluster) = self.inner.view.look(|tables| tables.cluster()) {
-                if let Err(error) = self.inner.identity.founded(cluster) {
-                    tracing::error!(%error, "the cluster's id was not kept");
+            if let Some(cluster) = self.view.look(|tables| tables.cluster()) {
+                if let Err(error) = self.identity.founded(cluster) {
+                    tracing::error!(%error, "raft: cannot store the cluster id");
                 }
                 return;
             }
@@ -231,401 +251,239 @@ impl Group {
         }
     }
 
-    pub fn id(&self) -> u64 {
-        self.inner.config.id
+    /// Compares the round trips with the settings until the group stops.
+    async fn watch_round_trips(self) {
+        let mut warned = BTreeMap::new();
+        let failed = self.failed();
+        tokio::pin!(failed);
+        loop {
+            tokio::select! {
+                _ = &mut failed => return,
+                () = tokio::time::sleep(CHECK_INTERVAL) => {}
+            }
+            if self.leader().here {
+                self.round_trips().compare(&self.config.raft, &mut warned);
+            } else {
+                warned.clear();
+            }
+        }
     }
 
-    /// The ids by which the ports of this manager check requests.
-    pub fn own_id(&self) -> OwnId {
-        let (identity, member) = (self.inner.identity.clone(), MemberId::Manager(self.id()));
-        OwnId::new(move || ServerId::new(identity.cluster(), member))
-    }
-
-    /// `None` until this manager has learned which cluster it belongs to.
-    pub fn cluster(&self) -> Option<understudy_proto::ClusterId> {
-        self.inner.identity.cluster()
-    }
-
-    /// Raft's timing in this manager's own file, or what its disk needs.
-    pub fn raft_settings(&self) -> &RaftSettings {
-        &self.inner.config.raft
-    }
-
-    /// Wakes, and says true, once the tables are what they were before the restart.
+    /// Becomes true once the tables have caught up with their state before the restart.
     pub fn recovered(&self) -> watch::Receiver<bool> {
-        self.inner.recovered.subscribe()
+        self.recovered.subscribe()
     }
 
-    /// Calls of other managers so far.
+    /// Returns the counts of the calls received from other managers.
     pub fn calls(&self) -> &CallCounts {
-        &self.inner.calls
+        &self.calls
     }
 
-    pub(super) fn raft(&self) -> &Raft {
-        &self.inner.raft
-    }
-
-    pub(super) fn links(&self) -> &Links {
-        &self.inner.links
-    }
-
-    pub(super) fn config(&self) -> &GroupConfig {
-        &self.inner.config
-    }
-
-    pub(super) fn changes(&self) -> &Changes {
-        &self.inner.changes
-    }
-
-    pub(super) fn process(&self) -> u64 {
-        self.inner.process
-    }
-
-    pub(super) fn doubts(&self) -> &Doubts {
-        &self.inner.doubts
-    }
-
-    /// Tells when it is certain that this manager cannot take part any more.
-    pub fn exclusion(&self) -> watch::Receiver<Option<Exclusion>> {
-        self.identity().admission().exclusion()
-    }
-
-    /// What a manager that does not take part yet waits for; empty: nothing.
-    pub fn waiting(&self) -> watch::Receiver<String> {
-        self.identity().admission().waiting()
-    }
-
-    pub(super) fn stops(&self) -> &AtomicBool {
-        &self.inner.stops
-    }
-
-    pub(super) fn closed_term(&self) -> &AtomicU64 {
-        &self.inner.closed_term
-    }
-
-    pub(super) fn suspended_seen(&self) -> &AtomicU64 {
-        &self.inner.suspended_seen
-    }
-
-    pub(super) fn log_closed(&self) -> Option<oneshot::Receiver<()>> {
-        self.inner.log_closed.lock().take()
-    }
-
-    /// The tables as this manager has them, to look at without any promise how old they are.
-    pub(super) fn view(&self) -> &TablesView {
-        &self.inner.view
-    }
-}
-
-/// What a command came to, when it certainly ran.
-pub type Answered = Result<Answer, Refusal>;
-
-/// Commands and reads.
-impl Group {
-    /// Runs the command once, wherever the leader is.
+    /// Runs the command once, at the leader.
     ///
-    /// A failure says whether it may have run; asking again under the same request id is safe in any case.
-    pub async fn propose(&self, envelope: Envelope, limit: Duration) -> Result<Answered, Failure> {
-        self.at_the_leader(limit, |leader, left| {
+    /// A failure says whether the command may have run. A retry with the same request id is always safe.
+    pub async fn propose(
+        &self,
+        envelope: Envelope,
+        timeout: Duration,
+    ) -> Result<Answered, Failure> {
+        at_leader(self, timeout, |leader, left| {
             let envelope = envelope.clone();
             async move {
                 match leader {
-                    Leader::Here => self.propose_here(envelope, left).await,
-                    Leader::At(node) => LeaderCall::command(self, &node, &envelope, left).await,
-                }
-            }
-        })
-        .await
-    }
-
-    /// The tables with everything that was acknowledged, by any manager, before this call.
-    pub async fn read(&self, limit: Duration) -> Result<TablesView, Failure> {
-        let end = Instant::now() + limit;
-        let index = self.read_index(limit).await?;
-        let left = end.saturating_duration_since(Instant::now());
-        let wait = Linearizer::new(self.id(), ReadLogId::from_log_id(index), None);
-        match wait.try_await_ready(self.raft(), Some(left)).await {
-            Ok(Ok(_)) => Ok(self.inner.view.clone()),
-            Ok(Err(_)) => Err(Failure::no(
-                Reason::DeadlinePassed,
-                "this manager is behind the leader",
-            )),
-            Err(error) => Err(stopped(&error)),
-        }
-    }
-
-    /// Where the log stands that has everything that was acknowledged before this call.
-    pub async fn committed(&self, limit: Duration) -> Result<u64, Failure> {
-        Ok(self.read_index(limit).await?.index)
-    }
-
-    async fn read_index(&self, limit: Duration) -> Result<LogId, Failure> {
-        let index = self.at_the_leader(limit, |leader, left| async move {
-            match leader {
-                Leader::Here => self.read_index_here(left).await,
-                Leader::At(node) => LeaderCall::read_index(self, &node, left).await,
-            }
-        });
-        // A read changes nothing.
-        index.await.map_err(|failure| Failure {
-            applied: Applied::No,
-            ..failure
-        })
-    }
-
-    /// The tables as this manager has them, which may be old.
-    pub fn stale(&self) -> Result<TablesView, Failure> {
-        if !*self.inner.recovered.borrow() {
-            return Err(Failure::no(
-                Reason::Starting,
-                "this manager has not recovered its tables yet",
-            ));
-        }
-        Ok(self.inner.view.clone())
-    }
-
-    /// Calls `ask` with the leader until it gives an answer that is not about who leads, or time is over.
-    async fn at_the_leader<T, Asked>(
-        &self,
-        limit: Duration,
-        ask: impl Fn(Leader, Duration) -> Asked,
-    ) -> Result<T, Failure>
-    where
-        Asked: Future<Output = Result<T, Failure>>,
-    {
-        let end = Instant::now() + limit;
-        let mut applied = Applied::No;
-        loop {
-            let leader = self
-                .find_leader(end)
-                .await
-                .map_err(|failure| Failure { applied, ..failure })?;
-            let left = end.saturating_duration_since(Instant::now());
-            let failure = match ask(leader, left).await {
-                Ok(answer) => return Ok(answer),
-                Err(failure) => failure,
-            };
-            if failure.applied == Applied::Unknown {
-                applied = Applied::Unknown;
-            }
-            let elsewhere = matches!(
-                failure.reason,
-                Reason::NotLeader | Reason::NoManager | Reason::PeerUnreachable | Reason::Stopping
-            );
-            let late = Instant::now() + LOOK_AGAIN >= end;
-            if late && failure.reason == Reason::NotLeader {
-                return Err(Failure::new(
-                    Reason::NoManager,
-                    applied,
-                    "the managers agreed on no leader in time",
-                ));
-            }
-            if late || !elsewhere || self.has_stopped() {
-                return Err(Failure { applied, ..failure });
-            }
-            self.news_within(LOOK_AGAIN).await;
-        }
-    }
-
-    async fn find_leader(&self, end: Instant) -> Result<Leader, Failure> {
-        loop {
-            if let Some(leader) = self.known_leader() {
-                return Ok(leader);
-            }
-            if self.has_stopped() {
-                return Err(Failure::no(Reason::Stopping, "this manager is stopping"));
-            }
-            if Instant::now() >= end {
-                return Err(Failure::no(
-                    Reason::NoManager,
-                    "the managers have no leader at the moment",
-                ));
-            }
-            self.news_within(end - Instant::now()).await;
-        }
-    }
-
-    /// As Raft has it now, with the entry that it comes from.
-    pub(super) fn membership(&self) -> Arc<Membership> {
-        let metrics = self.raft().metrics();
-        metrics.borrow_watched().membership_config.clone()
-    }
-
-    fn known_leader(&self) -> Option<Leader> {
-        let metrics = self.raft().metrics();
-        let metrics = metrics.borrow_watched();
-        let id = metrics.current_leader?;
-        if id == self.id() {
-            return Some(Leader::Here);
-        }
-        metrics
-            .membership_config
-            .membership()
-            .get_node(&id)
-            .cloned()
-            .map(Leader::At)
-    }
-
-    /// Waits for news of Raft, a short time at most: news may have come just before.
-    pub(super) async fn news_within(&self, limit: Duration) {
-        let mut metrics = self.raft().metrics();
-        metrics.borrow_and_update();
-        let _ = tokio::time::timeout(limit.min(LOOK_AGAIN), metrics.changed()).await;
-    }
-}
-
-/// Where the leader is.
-enum Leader {
-    Here,
-    At(ManagerNode),
-}
-
-/// What only the leader can do.
-impl Group {
-    pub(super) async fn propose_here(
-        &self,
-        envelope: Envelope,
-        limit: Duration,
-    ) -> Result<Answered, Failure> {
-        self.clear_doubts().await?;
-        let writing = self.raft().client_write(Proposal::new(envelope)?);
-        let written = match tokio::time::timeout(limit, writing).await {
-            Ok(written) => written,
-            Err(_) => {
-                let why = "the managers did not agree in time";
-                return Err(Failure::unknown(Reason::DeadlinePassed, why));
-            }
-        };
-        match written {
-            Ok(response) => response.data.0.ok_or_else(|| {
-                Failure::unknown(
-                    Reason::Internal,
-                    "a command was answered as if it were none",
-                )
-            }),
-            Err(RaftError::Fatal(error)) => Err(stopped(&error)),
-            Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => Err(
-                Failure::unknown(Reason::NotLeader, "leadership changed under the command"),
-            ),
-            Err(RaftError::APIError(error)) => Err(not_leader(&error)),
-        }
-    }
-
-    pub(super) async fn read_index_here(&self, limit: Duration) -> Result<LogId, Failure> {
-        let asked = tokio::time::timeout(limit, self.raft().get_read_linearizer(by_a_round(limit)));
-        match asked.await {
-            Ok(Ok(linearizer)) => Ok(*linearizer.read_log_id().log_id()),
-            Ok(Err(RaftError::Fatal(error))) => Err(stopped(&error)),
-            Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(error)))) => {
-                Err(Failure::no(Reason::NoManager, error.to_string()))
-            }
-            Ok(Err(RaftError::APIError(error))) => Err(not_leader(&error)),
-            Err(_) => Err(Failure::no(
-                Reason::NoManager,
-                "no quorum of managers answered in time",
-            )),
-        }
-    }
-
-    /// What only the leader knows of the nodes, or does with them, wherever the leader is.
-    pub async fn ask_leader(
-        &self,
-        question: LeaderRequest,
-        limit: Duration,
-    ) -> Result<LeaderResponse, Failure> {
-        self.at_the_leader(limit, |leader, left| {
-            let question = question.clone();
-            async move {
-                match leader {
-                    Leader::Here => self.answer_as_leader(question).await,
-                    Leader::At(node) => LeaderCall::control(self, &node, &question, left).await,
-                }
-            }
-        })
-        .await
-    }
-
-    /// Refused unless this manager leads.
-    pub(super) async fn answer_as_leader(
-        &self,
-        question: LeaderRequest,
-    ) -> Result<LeaderResponse, Failure> {
-        if !self.leader().here {
-            return Err(not_leader(&"another one does, or none"));
-        }
-        if question == LeaderRequest::Silent {
-            return Ok(LeaderResponse::Silent(self.silent_managers()));
-        }
-        if let LeaderRequest::Lacking { index } = question {
-            return Ok(LeaderResponse::Silent(self.managers_without(index)));
-        }
-        if question == LeaderRequest::Certificates {
-            return Ok(LeaderResponse::Certificates(
-                self.config().connector.ending(),
-            ));
-        }
-        let control = self
-            .inner
-            .control
-            .get()
-            .and_then(WeakClusterControl::upgrade);
-        let control =
-            control.ok_or_else(|| Failure::no(Reason::Stopping, "this manager is stopping"))?;
-        control.answer(question).await
-    }
-
-    pub(super) fn set_control(&self, control: WeakClusterControl) {
-        if self.inner.control.set(control).is_err() {
-            unreachable!("a group has one control");
-        }
-    }
-
-    /// Changes the managers, wherever the leader is.
-    pub(super) async fn change_managers(
-        &self,
-        change: ManagerChange,
-        limit: Duration,
-    ) -> Result<(), Failure> {
-        self.at_the_leader(limit, |leader, left| {
-            let change = change.clone();
-            async move {
-                match leader {
-                    Leader::Here => self.change_managers_here(change, left).await,
+                    Leader::Here => self.leadership.propose(envelope, left).await,
                     Leader::At(node) => {
-                        LeaderCall::change_managers(self, &node, &change, left).await
+                        check_length(&envelope)?;
+                        forward(self, &node, Kind::Command, &envelope, left).await
                     }
                 }
             }
         })
         .await
     }
-}
 
-pub(super) fn not_leader(error: &impl fmt::Display) -> Failure {
-    Failure::no(
-        Reason::NotLeader,
-        format!("this manager does not lead: {error}"),
-    )
-}
+    /// Performs a linearizable read: the tables include every change that any manager acknowledged before this call.
+    pub async fn read(&self, timeout: Duration) -> Result<TablesView, Failure> {
+        leader_call::read(self, timeout).await
+    }
 
-pub(super) fn stopped(error: &openraft::errors::Fatal<TypeConfig>) -> Failure {
-    let reason = match error {
-        openraft::errors::Fatal::StorageError(_) => Reason::StorageFailed,
-        _ => Reason::Stopping,
-    };
-    Failure::unknown(reason, format!("this manager's group has stopped: {error}"))
-}
+    /// Returns a log index that covers every change acknowledged before this call.
+    pub async fn committed(&self, timeout: Duration) -> Result<u64, Failure> {
+        Ok(leader_call::read_index(self, timeout).await?.index)
+    }
 
-impl Group {
-    pub(super) fn identity(&self) -> &Arc<Identity> {
-        &self.inner.identity
+    /// Returns this manager's tables, which may be stale.
+    pub fn stale(&self) -> Result<TablesView, Failure> {
+        if !*self.recovered.borrow() {
+            return Err(Failure::no(
+                Reason::Starting,
+                "this manager has not recovered its tables yet",
+            ));
+        }
+        Ok(self.view.clone())
+    }
+
+    /// Sends a request that only the leader can handle to the leader.
+    pub async fn ask_leader(
+        &self,
+        request: LeaderRequest,
+        timeout: Duration,
+    ) -> Result<LeaderResponse, Failure> {
+        at_leader(self, timeout, |leader, left| {
+            let request = request.clone();
+            async move {
+                match leader {
+                    Leader::Here => self.answer_as_leader(request).await,
+                    Leader::At(node) => forward(self, &node, Kind::Duty, &request, left).await,
+                }
+            }
+        })
+        .await
+    }
+
+    /// Handles the request, or fails unless this manager leads.
+    pub(super) async fn answer_as_leader(
+        &self,
+        request: LeaderRequest,
+    ) -> Result<LeaderResponse, Failure> {
+        if !self.leader().here {
+            return Err(not_leader(&"another manager leads, or there is no leader"));
+        }
+        if request == LeaderRequest::Silent {
+            return Ok(LeaderResponse::Silent(self.silent_managers()));
+        }
+        if let LeaderRequest::Lacking { index } = request {
+            return Ok(LeaderResponse::Silent(self.managers_without(index)));
+        }
+        if request == LeaderRequest::Certificates {
+            return Ok(LeaderResponse::Certificates(self.config.connector.ending()));
+        }
+        let control = self.control.get().and_then(mpsc::WeakSender::upgrade);
+        let control =
+            control.ok_or_else(|| Failure::no(Reason::Stopping, "this manager is stopping"))?;
+        inbox::call(&control, request).await
+    }
+
+    pub(super) fn set_control(&self, control: mpsc::WeakSender<Event>) {
+        if self.control.set(control).is_err() {
+            unreachable!("a group has one control");
+        }
+    }
+
+    /// Changes the membership, at the leader.
+    async fn change_managers(
+        &self,
+        change: ManagerChange,
+        timeout: Duration,
+    ) -> Result<(), Failure> {
+        at_leader(self, timeout, |leader, left| {
+            let change = change.clone();
+            async move {
+                match leader {
+                    Leader::Here => self.changes.run(change, left).await,
+                    Leader::At(node) => forward(self, &node, Kind::Membership, &change, left).await,
+                }
+            }
+        })
+        .await
+    }
+
+    /// Adds a manager that was started with an empty folder and no `initial_managers`.
+    pub async fn add_manager(
+        &self,
+        id: u64,
+        node: ManagerNode,
+        timeout: Duration,
+    ) -> Result<(), Failure> {
+        self.change_managers(ManagerChange::Add { id, node }, timeout)
+            .await
+    }
+
+    /// Removes a manager. Its process may be stopped afterwards; its id is never used again.
+    pub async fn remove_manager(&self, id: u64, timeout: Duration) -> Result<(), Failure> {
+        self.change_managers(ManagerChange::Remove { id }, timeout)
+            .await
+    }
+
+    /// Returns the managers as the leader knows them or, without a leader, as this manager does. Fails if this manager is excluded.
+    pub async fn managers_now(&self, timeout: Duration) -> Result<Vec<Manager>, Failure> {
+        if self.read(timeout.min(LIST_TIMEOUT)).await.is_err() {
+            check_still_member(&self.prober).await;
+        }
+        match self.exclusion().borrow().clone() {
+            Some(exclusion) => Err(Failure::no(Reason::Stopping, exclusion.why())),
+            None => Ok(self.managers()),
+        }
+    }
+
+    /// Returns the term in which this manager leads and may grant leases at this moment.
+    pub async fn acknowledged(&self) -> Option<u64> {
+        self.leadership.acknowledged().await
+    }
+
+    /// Transfers leadership to the most advanced voter, and waits until another manager leads.
+    pub async fn transfer_leadership(&self, timeout: Duration) -> Result<(), Failure> {
+        self.leadership.transfer(timeout).await
+    }
+
+    /// Stops cleanly: transfers leadership if this manager leads, then stops.
+    pub async fn transfer_and_stop(&self, timeout: Duration) {
+        let end = Instant::now() + timeout;
+        // The transfer gets half of the time. If it fails, the others hold an election.
+        if let Err(failure) = self.transfer_leadership(timeout / 2).await {
+            tracing::info!(%failure, "raft: stopping without a leadership transfer");
+        }
+        self.stop(end.saturating_duration_since(Instant::now()))
+            .await;
+    }
+
+    /// Checks this manager's tables against the version that `who` has seen. An error means that this manager must not act on them.
+    pub async fn heed(&self, seen: SeenTables, who: &str) -> Result<(), Failure> {
+        self.outdated.heed(seen, who).await
+    }
+
+    /// Like [`Group::heed`], for a process that does not report the recovery number of its tables.
+    pub async fn heed_revision(&self, revision: Revision, who: &str) -> Result<(), Failure> {
+        let own = self.view.look(Tables::version);
+        let newest = TablesVersion { revision, ..own };
+        self.heed(newest.into(), who).await
+    }
+
+    /// Handles a node that knows this manager as a member of another cluster. If the local cluster has no namespace yet, this manager
+    /// founded it only because its data directory was lost, and is excluded.
+    pub fn was_of_another_cluster(&self, cluster: ClusterId) {
+        if self
+            .view
+            .look(|tables| tables.namespaces().next().is_none())
+        {
+            self.admission().wrong_cluster(cluster);
+        }
+    }
+
+    /// Returns the version of the tables that the leader reports to nodes, or `None` unless this manager leads.
+    pub fn leads_with(&self) -> Option<SeenTables> {
+        self.outdated.leads_with()
+    }
+
+    /// Returns the list of voters if it is newer than `known`.
+    pub fn list_newer_than(&self, known: ManagersVersion) -> Option<ManagerList> {
+        list_newer_than(self, known)
+    }
+
+    /// Asks a data node for the state of one of its replicas. The error says why there is no response.
+    pub async fn describe(
+        &self,
+        request: &DescribeRequest,
+        timeout: Duration,
+    ) -> Result<DescribeAnswer, String> {
+        describe(self, request, timeout).await
     }
 }
 
 impl fmt::Debug for Group {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Group")
-            .field("config", &self.inner.config)
+            .field("config", &self.config)
             .finish_non_exhaustive()
     }
 }

@@ -1,32 +1,33 @@
-//! The leader's heartbeats, and when openraft looks at its timers.
+//! Sends the leader's Raft heartbeats, and pauses openraft's timers while they are not needed.
 //!
-//! By itself openraft does so a hundred times a second, which costs an idle manager more than all else. But a leader only has
-//! heartbeats to send, and a manager that heard its leader just now has no election to begin: the lease that it gave has to end
-//! first. So openraft's timers rest meanwhile. They run again before an election can be due, and whenever no leader is known.
+//! openraft checks its timers a hundred times a second, which is the largest cost of an idle manager. But a leader only has to send
+//! heartbeats, and a follower that has just heard from its leader cannot start an election before the leader's lease ends. So the timers
+//! are paused in both cases. They resume before an election can be due, and whenever no leader is known.
 
-use super::group::Group;
+use super::member::Member;
 use super::settings::RaftSettings;
 use openraft::async_runtime::WatchReceiver;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// What this manager knows of the leader.
+/// This manager's contact with the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum LeaderContact {
     Here,
-    /// Another manager leads, and called so long ago.
+    /// Another manager leads, and its last call was this long ago.
     Silent(Duration),
-    /// None is known, or it has not called since this process started. Then an election may be due at once.
+    /// No leader is known, or the leader has not called since this process started. An election may be due at once.
     Unknown,
 }
 
-/// What follows from it.
+/// The action for one round.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Plan {
     /// Whether openraft's timers run.
     ticks: bool,
     beats: bool,
-    /// Until the next look, unless somebody else leads by then.
+    /// The time until the next round, unless the leader changes earlier.
     pause: Duration,
 }
 
@@ -39,7 +40,7 @@ impl Plan {
                 beats: true,
                 pause: raft.heartbeat,
             },
-            // An election is due when the leader's lease is over, which is the longest timeout, and another timeout after that.
+            // An election is due only after the leader's lease, which is the longest timeout, and one more timeout.
             LeaderContact::Silent(since) if since < shortest => Plan {
                 ticks: false,
                 beats: false,
@@ -54,12 +55,12 @@ impl Plan {
     }
 }
 
-/// Should the task end while the group runs, openraft looks after itself again.
-struct Timers<'a>(&'a Group);
+/// A guard that resumes openraft's timers if the task ends while the group runs.
+struct Timers<'a>(&'a Member);
 
 impl Timers<'_> {
     fn run(&self, enabled: bool) {
-        self.0.raft().runtime_config().tick(enabled);
+        self.0.raft.runtime_config().tick(enabled);
     }
 }
 
@@ -69,28 +70,28 @@ impl Drop for Timers<'_> {
     }
 }
 
-/// Ends with the group.
-pub(super) async fn send_heartbeats(group: Group) {
-    let timers = Timers(&group);
-    let mut metrics = group.raft().server_metrics();
+/// Runs until the group stops.
+pub(super) async fn send_heartbeats(member: Arc<Member>) {
+    let timers = Timers(&member);
+    let mut metrics = member.raft.server_metrics();
     loop {
         let leader = {
             let known = metrics.borrow_and_update();
             match known.current_leader {
                 Some(_) if known.state.is_leader() => LeaderContact::Here,
-                // Its own vote of before a restart, under which it does not lead on.
-                Some(id) if id == group.id() => LeaderContact::Unknown,
+                // The vote is this manager's own from before a restart, and it does not resume leading under that vote.
+                Some(id) if id == member.id() => LeaderContact::Unknown,
                 Some(_) => {
-                    let silent_for = group.identity().admission().leader_silent_for();
+                    let silent_for = member.admission().leader_silent_for();
                     silent_for.map_or(LeaderContact::Unknown, LeaderContact::Silent)
                 }
                 None => LeaderContact::Unknown,
             }
         };
-        let plan = Plan::of(leader, group.raft_settings());
+        let plan = Plan::of(leader, member.raft_settings());
         timers.run(plan.ticks);
-        // It fails only when the group has stopped.
-        if plan.beats && group.raft().trigger().heartbeat().await.is_err() {
+        // The trigger fails only when the group has stopped.
+        if plan.beats && member.raft.trigger().heartbeat().await.is_err() {
             return;
         }
         tokio::select! {
@@ -107,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_timers_rest_while_a_leader_is_heard_and_run_before_an_election_can_be_due() {
+    fn the_timers_pause_while_a_leader_is_heard_and_run_before_an_election_can_be_due() {
         let raft = RaftSettings::default();
         let plan = |leader| Plan::of(leader, &raft);
         let leads = plan(LeaderContact::Here);
@@ -116,7 +117,7 @@ mod tests {
 
         let heard = plan(LeaderContact::Silent(raft.heartbeat));
         assert!(!heard.beats && !heard.ticks);
-        // At the next look nobody called since.
+        // No call arrives before the next round.
         let silent_for = raft.heartbeat + heard.pause;
         assert!(silent_for < raft.election_timeout_max);
         assert!(plan(LeaderContact::Silent(silent_for)).ticks);

@@ -1,10 +1,10 @@
-//! Which group and cluster this manager belongs to, and whether a call comes from the same.
+//! The ids of this manager's group and cluster, and the check that a call comes from the same ones.
 //!
-//! The *group id* is drawn from the list of initial managers, so that it is known before the first election; the
-//! *cluster id* is drawn by the first leader and known once that command is applied. A call bears the group id and,
-//! when known, the cluster id behind it. A manager that waits to be added takes both from the first call that lets it in.
+//! The *group id* is a hash of the list of initial managers, so it is known before the first election. The *cluster id* is drawn by the
+//! first leader, and is known once that command is applied. A call carries the group id, followed by the cluster id if that is known. A
+//! manager that waits to be added adopts both ids from the first call that admits it.
 
-use super::admission::{Admission, Folders, Participation};
+use super::admission::{Admission, DirIds, Participation};
 use super::codec;
 use super::log::Log;
 use super::types::{LogId, ManagerNode};
@@ -16,7 +16,7 @@ use std::time::Duration;
 use understudy_proto::ClusterId;
 use understudy_proto::failure::{Failure, Reason};
 
-/// Stored in the log's database.
+/// The identity, stored in the log's database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Stored {
     manager: u64,
@@ -29,20 +29,20 @@ pub(crate) struct Identity {
     /// `None` once the group has stopped.
     log: Mutex<Option<Log>>,
     admission: Admission,
-    /// The configuration names no other manager: until this one has founded a cluster nobody can be in its group.
+    /// Whether the configuration names no other manager. If so, the group has no other member until this manager has founded a cluster.
     alone: bool,
 }
 
 impl Identity {
-    /// What the folder says. A folder that took part in no group yet takes that of `initial`, also when somebody has corrected the list
-    /// since its last start.
+    /// Reads the stored identity. A directory that has not joined a group yet derives the group id from `initial` on every start, so the
+    /// operator can still correct that list.
     pub(crate) fn open(
         log: Log,
         manager: u64,
         initial: &BTreeMap<u64, ManagerNode>,
     ) -> io::Result<Identity> {
         let known = log.identity::<Stored>()?;
-        // Before the identity, so that a folder that has one and no admission is of an earlier version.
+        // The admission is stored first, so a directory with an identity and no admission must be of an earlier version.
         let admission = Admission::open(log.clone(), manager, known.is_none())?;
         let stored = match known {
             Some(stored) if stored.manager != manager => {
@@ -71,7 +71,7 @@ impl Identity {
         })
     }
 
-    /// Writes into a new folder that this manager begins a group of its own in a cluster that has lost its managers.
+    /// Stores the identity of a new group with only this manager, for a cluster that has lost its managers.
     pub(crate) fn begin_group(log: &Log, manager: u64, cluster: ClusterId) -> io::Result<()> {
         log.save_identity(&Stored {
             manager,
@@ -80,7 +80,7 @@ impl Identity {
         })
     }
 
-    /// Writes into a new log that this manager has lost the one before. It is of the group that takes it in again.
+    /// Marks a new log as the replacement of a lost one. The manager adopts the ids of the group that readmits it.
     pub(super) fn begin_without_log(log: &Log, manager: u64) -> io::Result<()> {
         Admission::begin_without_log(log)?;
         log.save_identity(&Stored {
@@ -102,14 +102,14 @@ impl Identity {
         self.stored.lock().cluster
     }
 
-    /// What a call bears.
+    /// Returns the ids as a call carries them.
     pub(crate) fn to_wire(&self) -> Vec<u8> {
         let stored = *self.stored.lock();
         let ids = stored.group.into_iter().chain(stored.cluster);
         ids.flat_map(ClusterId::to_bytes).collect()
     }
 
-    /// The tables name the cluster: the first name holds.
+    /// Stores the cluster id from the tables. The id never changes afterwards.
     pub(crate) fn founded(&self, cluster: ClusterId) -> io::Result<()> {
         let mut stored = self.stored.lock();
         match stored.cluster {
@@ -131,7 +131,7 @@ impl Identity {
         }
     }
 
-    /// How long the log's disk takes for a sync at the moment.
+    /// Returns the shortest of the log's recent sync times.
     pub(super) fn shortest_sync(&self) -> Option<Duration> {
         self.log.lock().as_ref()?.shortest_sync()
     }
@@ -141,14 +141,14 @@ impl Identity {
         self.log.lock().clone()
     }
 
-    /// Whether the log has that entry, or leads on from it.
+    /// Returns whether the log has that entry, or has purged its index.
     pub(super) fn has_entry(&self, id: LogId) -> bool {
         let log = self.log.lock();
-        // What cannot be read ends this manager elsewhere.
+        // A read error stops this manager elsewhere.
         log.as_ref().is_none_or(|log| log.has(id).unwrap_or(true))
     }
 
-    /// Lets go of the log, so that its folder can be opened again.
+    /// Releases the log, so that its directory can be opened again.
     pub(crate) fn close(&self) {
         self.log.lock().take();
         self.admission.close();
@@ -164,19 +164,19 @@ impl Identity {
             .ok_or_else(|| refused("the call is of another cluster".to_string()))
     }
 
-    /// Nobody can be in its group yet. Who calls is of a former group and does not know that this manager was emptied: it would make a
-    /// majority that forgot, or take commands that this manager is about to forget.
+    /// Returns whether the group cannot have other members yet. A caller must then be of a former group, unaware that this manager was
+    /// wiped. Accepting the call could form a majority that has lost entries, or accept commands that are about to be lost.
     fn founds_alone(&self, stored: &Stored) -> bool {
         self.alone && stored.group.is_some() && stored.cluster.is_none()
     }
 
-    /// Refuses a call of Raft that is of another group or cluster, for another manager or for another folder. One that waits
-    /// to be added is of the caller's group from now on.
+    /// Rejects a Raft call from another group or cluster, or for another manager or directory. A manager that waits to be added joins the
+    /// caller's group.
     pub(super) fn admit(
         &self,
         wire: &[u8],
         target: u64,
-        folders: Folders<'_>,
+        folders: DirIds<'_>,
     ) -> Result<(), Failure> {
         let (group, cluster) = parse(wire)?;
         let stored = *self.stored.lock();
@@ -209,7 +209,7 @@ impl Identity {
             ..stored
         };
         self.save(&joined).map_err(|error| {
-            let why = format!("the identity is not stored: {error}");
+            let why = format!("cannot store this manager's identity: {error}");
             Failure::no(Reason::StorageFailed, why)
         })?;
         *self.stored.lock() = joined;
@@ -240,12 +240,12 @@ fn refused(why: String) -> Failure {
     Failure::no(Reason::NotAllowed, why)
 }
 
-/// The cluster in what a call or an answer bears; `None`: its sender knows of none.
+/// Returns the cluster id in the ids of a call or response, or `None` if the sender does not know it.
 pub(super) fn cluster_of(wire: &[u8]) -> Option<ClusterId> {
     parse(wire).ok()?.1
 }
 
-/// The same for the same list, whatever its order in a file.
+/// Derives the group id. The order of the list in the configuration does not matter.
 fn group_of(initial: &BTreeMap<u64, ManagerNode>) -> ClusterId {
     let list: Vec<String> = initial
         .iter()
@@ -281,7 +281,7 @@ mod tests {
         let first = open(folders[0].path(), 1, &list).unwrap();
         let second = open(folders[1].path(), 2, &list).unwrap();
         let foreign = open(folders[2].path(), 2, &[(2, "b:1")]).unwrap();
-        let old = Folders::default();
+        let old = DirIds::default();
         assert!(second.admit(&first.to_wire(), 2, old).is_ok());
         assert!(second.admit(&first.to_wire(), 3, old).is_err());
         assert!(foreign.admit(&first.to_wire(), 2, old).is_err());
@@ -296,13 +296,13 @@ mod tests {
         assert!(first.founded(ClusterId(8)).is_err());
 
         let joiner = open(folders[3].path(), 3, &[]).unwrap();
-        let folder = joiner.admission().folder();
-        let known = |target| Folders {
+        let folder = joiner.admission().dir_id();
+        let known = |target| DirIds {
             from: "another",
             target,
         };
         assert!(joiner.admit(&first.to_wire(), 3, known("")).is_err());
-        assert!(joiner.to_wire().is_empty(), "nobody let it in yet");
+        assert!(joiner.to_wire().is_empty(), "it is not admitted yet");
         assert!(joiner.admit(&first.to_wire(), 3, known(&folder)).is_ok());
         assert_eq!(joiner.to_wire(), first.to_wire());
         assert!(joiner.admit(&first.to_wire(), 3, known("")).is_ok());
@@ -314,25 +314,22 @@ mod tests {
     }
 
     #[test]
-    fn who_was_founded_alone_and_emptied_takes_part_in_nothing_before_it_has_a_cluster() {
+    fn a_wiped_sole_founder_rejects_all_calls_until_it_has_a_cluster() {
         let folders: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
         let first = open(folders[0].path(), 1, &[(1, "a:1")]).unwrap();
-        first.admission().take_part(Participation::Founder).unwrap();
+        first.admission().join(Participation::Founder).unwrap();
         first.founded(ClusterId(7)).unwrap();
         let added = open(folders[1].path(), 2, &[]).unwrap();
-        let let_in = Folders {
+        let let_in = DirIds {
             from: "first",
-            target: &added.admission().folder(),
+            target: &added.admission().dir_id(),
         };
         added.admit(&first.to_wire(), 2, let_in).unwrap();
 
         let emptied = open(folders[2].path(), 1, &[(1, "a:1")]).unwrap();
-        emptied
-            .admission()
-            .take_part(Participation::Founder)
-            .unwrap();
-        // The one that was added does not know yet with which folder the first is in the group.
-        let call = Folders {
+        emptied.admission().join(Participation::Founder).unwrap();
+        // The added manager does not know the first manager's directory id yet.
+        let call = DirIds {
             from: "added",
             target: "",
         };
@@ -347,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_managers_may_be_corrected_until_the_folder_takes_part() {
+    fn a_list_of_managers_may_be_corrected_until_the_directory_takes_part() {
         let [first, second] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let (right, mistyped) = ([(1, "a:1"), (2, "b:1")], [(1, "a:1"), (2, "b:2")]);
         let wire = open(first.path(), 1, &right).unwrap().to_wire();
@@ -357,13 +354,13 @@ mod tests {
         let corrected = again(&right);
         assert_eq!(corrected.to_wire(), wire);
         let admission = corrected.admission();
-        admission.take_part(Participation::Founder).unwrap();
+        admission.join(Participation::Founder).unwrap();
         drop(corrected);
         assert_eq!(again(&mistyped).to_wire(), wire);
     }
 
     #[test]
-    fn a_folder_of_another_manager_is_refused() {
+    fn a_directory_of_another_manager_is_refused() {
         let folder = tempfile::tempdir().unwrap();
         drop(open(folder.path(), 1, &[(1, "a:1")]).unwrap());
         assert!(open(folder.path(), 2, &[(1, "a:1")]).is_err());

@@ -1,200 +1,239 @@
-//! What a manager that does not lead passes to the one that does: commands, read indexes, changes of the managers, what
-//! only the leader knows of the nodes.
+//! Forwards requests from a follower to the leader: commands, read indexes, membership changes and queries of the controller.
 //!
-//! Passed on once only: a manager that turns out not to lead refuses, and the first one looks for the leader again.
+//! A request is forwarded only once. A receiver that does not lead rejects it, and the sender looks for the leader again.
 
 use super::codec;
-use super::group::Group;
+use super::member::{Member, POLL_INTERVAL};
 use super::network::{Lane, Links};
-use super::types::{LogId, ManagerNode, check_length};
-use bytes::Bytes;
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use super::round_trips::Distance;
+use super::state_machine::TablesView;
+use super::types::{LogId, ManagerNode};
+use openraft::async_runtime::WatchReceiver;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::fmt;
 use std::time::Duration;
-use tonic::Status;
+use tokio::time::Instant;
 use understudy_ports::identity::MemberId;
-use understudy_proto::failure::{Failure, Reason};
+use understudy_proto::failure::{Applied, Failure, Reason};
+use understudy_proto::limits::DEADLINE_MS_MAX;
 use understudy_proto::no_answer::why_no_answer;
 use understudy_proto::v1::ForwardRequest;
 use understudy_proto::v1::forward_request::Kind;
 use understudy_proto::{CopyId, NodeId, Revision, ShardId};
 use understudy_protocol::control::message::ExitReport;
 use understudy_protocol::control::{Degradation, FailoverProgress, Lags, MembersKnow};
-use understudy_protocol::tables::{Answer, Envelope, Refusal};
 
-/// A change of the managers.
+/// A membership change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ManagerChange {
     Add { id: u64, node: ManagerNode },
     Remove { id: u64 },
 }
 
-/// What only the leader knows of the nodes, or does with them.
+impl fmt::Display for ManagerChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ManagerChange::Add { id, .. } => write!(f, "adding manager {id}"),
+            ManagerChange::Remove { id } => write!(f, "removing manager {id}"),
+        }
+    }
+}
+
+/// A request that only the leader can handle. The names of variants and fields are the wire format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaderRequest {
-    /// Which managers do not answer the leader. An earlier version does not know the question.
+    /// Lists the managers that do not respond to the leader. Earlier versions lack this request.
     Silent,
-    /// A person wants that copy to be primary.
+    /// The operator wants that replica to become primary.
     Transfer { shard: ShardId, target: CopyId },
-    /// How many orphan records each node told of.
+    /// Returns the number of orphan records that each node reported.
     Orphans,
     /// An agent saw a process end.
     Exit(ExitReport),
-    /// What the shard's failover waits for.
+    /// Returns what the shard's failover is waiting for.
     Failover { shard: ShardId },
-    /// From which sites the updates of the namespace's shards come; of all namespaces, when its name is empty.
+    /// Returns the sites from which the namespace's shards receive writes. An empty name means all namespaces.
     Writers { namespace: String },
-    /// How far the other managers are from the leader. An earlier version does not know it.
+    /// Returns the round trips from the leader to the other managers. Earlier versions lack this request and all that follow.
     Distances,
-    /// How far the copies are behind their primaries. An earlier version does not know it.
+    /// Returns the replication lag of the replicas.
     Lags,
-    /// What the members' versions know. An earlier version does not know it.
+    /// Returns the feature levels that the members support.
     MembersKnow,
-    /// Whose certificates end soon. An earlier version does not know it.
+    /// Lists the certificates that expire soon.
     Certificates,
-    /// Which nodes may still go by tables before that revision. An earlier version does not know it.
+    /// Lists the nodes that may still use tables older than that revision.
     Behind { revision: Revision },
-    /// Which managers lack that entry of the log, or do not hear the leader. An earlier version does not know it.
+    /// Lists the managers that lack that log entry, or do not respond to the leader.
     Lacking { index: u64 },
-    /// Which copies are degraded. An earlier version does not know it.
+    /// Lists the degraded replicas.
     Degradations,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaderResponse {
-    /// Managers, by id.
+    /// The ids of managers.
     Silent(Vec<u64>),
     Taken,
     Orphans(BTreeMap<NodeId, u64>),
-    /// `None`: none is under way.
+    /// `None` if no failover is in progress.
     Failover(Option<FailoverProgress>),
-    /// By shard and site, in thousandths.
+    /// The share of writes by shard and site, in thousandths.
     Writers(BTreeMap<ShardId, BTreeMap<String, u32>>),
-    /// By manager.
+    /// The distances by manager id.
     Distances(BTreeMap<u64, Distance>),
     Lags(Lags),
     MembersKnow(MembersKnow),
-    /// A sentence each.
+    /// One sentence for each certificate.
     Certificates(Vec<String>),
     Behind(Vec<NodeId>),
     Degradations(Vec<Degradation>),
 }
 
-/// How far another manager is from the leader.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Distance {
-    /// To it and back, in microseconds.
-    pub round_trip_us: u64,
-    /// What to set, where Raft's settings are for less; else empty.
-    pub advice: String,
-}
-
-/// A question with the time that is left for it.
+/// A forwarded request with its remaining time.
 #[derive(Serialize, Deserialize)]
-struct Timed<T> {
+pub(super) struct Timed<T> {
     limit_ms: u64,
-    question: T,
+    #[serde(rename = "question")]
+    pub(super) request: T,
 }
 
-/// Both ends of the `Forward` call.
-pub(crate) struct LeaderCall;
-
-impl LeaderCall {
-    pub(crate) async fn command(
-        group: &Group,
-        leader: &ManagerNode,
-        envelope: &Envelope,
-        limit: Duration,
-    ) -> Result<Result<Answer, Refusal>, Failure> {
-        check_length(envelope)?;
-        ask(group, leader, Kind::Command, envelope, limit).await
+impl<T> Timed<T> {
+    pub(super) fn timeout(&self) -> Duration {
+        Duration::from_millis(self.limit_ms.min(DEADLINE_MS_MAX))
     }
+}
 
-    pub(crate) async fn read_index(
-        group: &Group,
-        leader: &ManagerNode,
-        limit: Duration,
-    ) -> Result<LogId, Failure> {
-        ask(group, leader, Kind::ReadIndex, &(), limit).await
-    }
+/// The location of the leader.
+pub(super) enum Leader {
+    Here,
+    At(ManagerNode),
+}
 
-    pub(crate) async fn change_managers(
-        group: &Group,
-        leader: &ManagerNode,
-        change: &ManagerChange,
-        limit: Duration,
-    ) -> Result<(), Failure> {
-        ask(group, leader, Kind::Membership, change, limit).await
-    }
+/// Performs a linearizable read: the tables include every change that any manager acknowledged before this call.
+pub(super) async fn read(member: &Member, timeout: Duration) -> Result<TablesView, Failure> {
+    let end = Instant::now() + timeout;
+    let index = read_index(member, timeout).await?;
+    let left = end.saturating_duration_since(Instant::now());
+    member.wait_applied(index, left).await?;
+    Ok(member.view.clone())
+}
 
-    pub(crate) async fn control(
-        group: &Group,
-        leader: &ManagerNode,
-        question: &LeaderRequest,
-        limit: Duration,
-    ) -> Result<LeaderResponse, Failure> {
-        ask(group, leader, Kind::Duty, question, limit).await
-    }
-
-    /// At the leader.
-    pub(crate) async fn answer(group: &Group, request: ForwardRequest) -> Result<Bytes, Status> {
-        let payload = &request.payload;
-        match request.kind() {
-            Kind::Command => {
-                let asked: Timed<Envelope> = decode(payload)?;
-                encode(
-                    &group
-                        .propose_here(asked.question, limit(asked.limit_ms))
-                        .await?,
-                )
-            }
-            Kind::ReadIndex => {
-                let asked: Timed<()> = decode(payload)?;
-                encode(&group.read_index_here(limit(asked.limit_ms)).await?)
-            }
-            Kind::Membership => {
-                let asked: Timed<ManagerChange> = decode(payload)?;
-                encode(
-                    &group
-                        .change_managers_here(asked.question, limit(asked.limit_ms))
-                        .await?,
-                )
-            }
-            Kind::Duty => {
-                let asked: Timed<LeaderRequest> = decode(payload)?;
-                encode(&group.answer_as_leader(asked.question).await?)
-            }
-            Kind::Unspecified => {
-                Err(Failure::field("kind", "kind is not known to this version").into())
-            }
+pub(super) async fn read_index(member: &Member, timeout: Duration) -> Result<LogId, Failure> {
+    let index = at_leader(member, timeout, |leader, left| async move {
+        match leader {
+            Leader::Here => member.read_index_here(left).await,
+            Leader::At(node) => forward(member, &node, Kind::ReadIndex, &(), left).await,
         }
+    });
+    // A read changes nothing.
+    index.await.map_err(|failure| Failure {
+        applied: Applied::No,
+        ..failure
+    })
+}
+
+/// Runs `call` with the current leader. Retries while the failure concerns leadership or reachability, until the timeout.
+pub(super) async fn at_leader<T, Call>(
+    member: &Member,
+    timeout: Duration,
+    call: impl Fn(Leader, Duration) -> Call,
+) -> Result<T, Failure>
+where
+    Call: Future<Output = Result<T, Failure>>,
+{
+    let end = Instant::now() + timeout;
+    let mut applied = Applied::No;
+    loop {
+        let leader = find_leader(member, end)
+            .await
+            .map_err(|failure| Failure { applied, ..failure })?;
+        let left = end.saturating_duration_since(Instant::now());
+        let failure = match call(leader, left).await {
+            Ok(answer) => return Ok(answer),
+            Err(failure) => failure,
+        };
+        if failure.applied == Applied::Unknown {
+            applied = Applied::Unknown;
+        }
+        let elsewhere = matches!(
+            failure.reason,
+            Reason::NotLeader | Reason::NoManager | Reason::PeerUnreachable | Reason::Stopping
+        );
+        let late = Instant::now() + POLL_INTERVAL >= end;
+        if late && failure.reason == Reason::NotLeader {
+            return Err(Failure::new(
+                Reason::NoManager,
+                applied,
+                "the managers did not elect a leader in time",
+            ));
+        }
+        if late || !elsewhere || member.has_stopped() {
+            return Err(Failure { applied, ..failure });
+        }
+        member.wait_for_change(POLL_INTERVAL).await;
     }
 }
 
-async fn ask<Q: Serialize, A: DeserializeOwned>(
-    group: &Group,
+async fn find_leader(member: &Member, end: Instant) -> Result<Leader, Failure> {
+    loop {
+        if let Some(leader) = known_leader(member) {
+            return Ok(leader);
+        }
+        if member.has_stopped() {
+            return Err(Failure::no(Reason::Stopping, "this manager is stopping"));
+        }
+        if Instant::now() >= end {
+            return Err(Failure::no(
+                Reason::NoManager,
+                "the managers have no leader at the moment",
+            ));
+        }
+        member.wait_for_change(end - Instant::now()).await;
+    }
+}
+
+fn known_leader(member: &Member) -> Option<Leader> {
+    let metrics = member.raft.metrics();
+    let metrics = metrics.borrow_watched();
+    let id = metrics.current_leader?;
+    if id == member.id() {
+        return Some(Leader::Here);
+    }
+    metrics
+        .membership_config
+        .membership()
+        .get_node(&id)
+        .cloned()
+        .map(Leader::At)
+}
+
+/// Sends the request to the leader, in one `Forward` call.
+pub(super) async fn forward<Q: Serialize, A: DeserializeOwned>(
+    member: &Member,
     leader: &ManagerNode,
     kind: Kind,
-    question: &Q,
-    limit: Duration,
+    body: &Q,
+    timeout: Duration,
 ) -> Result<A, Failure> {
-    let asked = Timed {
-        limit_ms: limit.as_millis() as u64,
-        question,
+    let timed = Timed {
+        limit_ms: timeout.as_millis() as u64,
+        request: body,
     };
     let request = ForwardRequest {
-        cluster_id: group.identity().to_wire().into(),
+        cluster_id: member.identity.to_wire().into(),
         kind: kind.into(),
-        payload: codec::encode_bytes(&asked).map_err(internal)?,
+        payload: codec::encode_bytes(&timed).map_err(internal)?,
     };
-    let member = group.leader().leader.map(MemberId::Manager);
-    let mut client = group
-        .links()
-        .channel(&leader.internal_address, Lane::Calls, member)
+    let expected = member.leader().leader.map(MemberId::Manager);
+    let mut client = member
+        .links
+        .channel(&leader.internal_address, Lane::Calls, expected)
         .map(Links::client)
         .map_err(|why| Failure::no(Reason::PeerUnreachable, why))?;
-    match tokio::time::timeout(limit, client.forward(request)).await {
+    match tokio::time::timeout(timeout, client.forward(request)).await {
         Ok(Ok(response)) => codec::decode(&response.into_inner().payload).map_err(internal),
         Ok(Err(status)) => Err(Failure::from_status(&status).unwrap_or_else(|| {
             let why = why_no_answer(&leader.internal_address, &status);
@@ -205,25 +244,12 @@ async fn ask<Q: Serialize, A: DeserializeOwned>(
         })),
         Err(_) => Err(Failure::unknown(
             Reason::DeadlinePassed,
-            lost(leader, "no answer in time"),
+            format!(
+                "the leading manager at {}: no answer in time",
+                leader.internal_address
+            ),
         )),
     }
-}
-
-fn lost(leader: &ManagerNode, why: &str) -> String {
-    format!("the leading manager at {}: {why}", leader.internal_address)
-}
-
-fn limit(ms: u64) -> Duration {
-    Duration::from_millis(ms.min(understudy_proto::limits::DEADLINE_MS_MAX))
-}
-
-fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, Status> {
-    codec::decode(payload).map_err(|error| Failure::field("payload", error.to_string()).into())
-}
-
-fn encode<T: Serialize>(answer: &T) -> Result<Bytes, Status> {
-    codec::encode_bytes(answer).map_err(|error| internal(error).into())
 }
 
 fn internal(error: std::io::Error) -> Failure {

@@ -1,20 +1,20 @@
-//! Whom a vote is for, and who proposed an entry: at most one leader a term.
+//! A leader id for openraft that allows at most one leader per term.
 //!
-//! openraft's default lets a voter give a second vote in a term, to a candidate with a higher id, so that two managers can
-//! lead one after the other under one term. Here everybody tells leaders apart by the term alone: nodes drop answers of a former
-//! term, the control of the nodes begins anew with a term, a leader that hands over is closed for its term. So votes in one term exclude each
-//! other. The bytes are those of openraft's default: older logs are read, and managers of an earlier version understood.
+//! openraft's default lets a voter vote again in the same term for a candidate with a higher id, so two managers can lead in one term, one
+//! after the other. This system identifies leaders by the term alone: nodes drop responses of earlier terms, the controller resets with
+//! each term, and a leader that transfers leadership closes its term. So here the votes of one term exclude each other. The encoding is
+//! that of openraft's default, which keeps older logs and managers compatible.
 
 use openraft::vote::RaftLeaderId;
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
 use std::fmt;
 
-/// Who proposed an entry. All of them are in one order, by term and id: a log of an earlier version may hold entries of two
-/// leaders of one term.
+/// The leader that proposed an entry. Proposers are totally ordered by term and id, because a log of an earlier version may hold entries
+/// from two leaders of one term.
 pub(crate) type Proposer = openraft::impls::leader_id_adv::LeaderId<u64, u64>;
 
-/// Whom a vote is for. Two candidates of one term are in no order, so neither takes the other's votes.
+/// The candidate of a vote. Two candidates of one term are unordered, so neither can take the other's votes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LeaderId {
     pub(crate) term: u64,
@@ -81,7 +81,7 @@ mod tests {
         Vote::from_leader_id(LeaderId { term, node_id }, committed)
     }
 
-    /// As openraft compares them before it gives a vote or takes a leader's entries.
+    /// Compares as openraft does before it grants a vote or accepts a leader's entries.
     fn order(a: &Vote, b: &Vote) -> Option<Ordering> {
         RaftVote::partial_cmp(a, b)
     }
@@ -92,7 +92,7 @@ mod tests {
         assert_eq!(order(&vote(5, 2, false), &given), None, "no second vote");
         assert_eq!(order(&vote(5, 1, false), &given), Some(Ordering::Equal));
         assert_eq!(order(&vote(6, 1, false), &given), Some(Ordering::Greater));
-        // Who voted for the one that lost takes the winner's entries.
+        // A voter for the losing candidate accepts the winner's entries.
         assert_eq!(order(&vote(5, 2, true), &given), Some(Ordering::Greater));
         assert_eq!(order(&given, &vote(5, 2, true)), Some(Ordering::Less));
     }

@@ -1,9 +1,8 @@
-//! The Raft log on disk: entries, vote and committed id in a RocksDB of its own, `raft/` inside the data folder.
+//! The Raft log on disk: the entries, the vote and the committed id, in a RocksDB database in `raft/` inside the data directory.
 //!
-//! Writes go through the write-ahead log unsynced and are readable at once; the writer thread (`flush`) makes them
-//! durable in the order in which they were written. RocksDB's log is a sequence, so what a crash leaves is a prefix of
-//! what was written: never a later vote without an earlier entry. A log with a gap, or one that does not open, is an
-//! error and never a shorter log.
+//! Writes go to the write-ahead log unsynced, and are readable at once. The writer thread (`flush`) makes them durable in order. RocksDB's
+//! log is sequential, so a crash leaves a prefix of the writes, and never a later vote without an earlier entry. A log that has a gap or
+//! does not open is an error, and is never treated as a shorter log.
 
 use super::codec;
 use super::compaction::EntrySizes;
@@ -33,11 +32,11 @@ const VOTE: &[u8] = b"vote";
 const COMMITTED: &[u8] = b"committed";
 const PURGED: &[u8] = b"purged";
 const IDENTITY: &[u8] = b"identity";
-const STANDING: &[u8] = b"standing";
+const ADMISSION: &[u8] = b"standing";
 
 /// Entries are small; a memtable of this size holds many thousand, and a restart replays little more than that.
 const MEMTABLE_BYTES: usize = 2 * 1024 * 1024;
-const DIARY_BYTES: usize = 1024 * 1024;
+const INFO_LOG_BYTES: usize = 1024 * 1024;
 
 /// The log store; clones share one database.
 #[derive(Clone)]
@@ -46,7 +45,7 @@ pub(crate) struct Log {
 }
 
 struct Shared {
-    // In the order in which they are dropped: the thread ends, then the last handle of the database goes, then its lock.
+    // The fields are in drop order: the thread ends, then the last handle closes the database, and then `_closed` signals.
     flusher: Flusher,
     db: Arc<DB>,
     durable: Arc<Durable>,
@@ -58,7 +57,7 @@ struct Shared {
     _closed: Closed,
 }
 
-/// Tells whoever stops the group that the database is closed and its folder's lock free.
+/// Signals on drop that the database is closed and its directory is unlocked.
 struct Closed(Option<oneshot::Sender<()>>);
 
 impl Drop for Closed {
@@ -77,11 +76,10 @@ struct Ends {
 }
 
 impl Log {
-    /// Opens or creates the log. The second value resolves when the last handle is gone and the folder can be opened
-    /// again.
-    pub(crate) fn open(folder: &Path) -> io::Result<(Log, oneshot::Receiver<()>)> {
-        let logs = wal::mend(folder).map_err(unfit)?;
-        let db = Arc::new(open_database(folder)?);
+    /// Opens or creates the log. The receiver resolves when the last handle is dropped and the directory can be opened again.
+    pub(crate) fn open(dir: &Path) -> io::Result<(Log, oneshot::Receiver<()>)> {
+        let logs = wal::mend(dir).map_err(unfit)?;
+        let db = Arc::new(open_database(dir)?);
         let sequence = db.latest_sequence_number();
         let reached = logs.opened(sequence).map_err(unfit)?;
         let durable = Arc::new(Durable::new(reached, sequence));
@@ -113,17 +111,17 @@ impl Log {
         self.shared.sizes.clone()
     }
 
-    /// How long the disk takes for a sync at the moment. `None`: there were too few.
+    /// Returns the shortest of the recent sync times, or `None` if there were too few syncs.
     pub(super) fn shortest_sync(&self) -> Option<Duration> {
         self.shared.durable.times().shortest()
     }
 
-    /// Whether nobody ever led this manager, and it never voted.
+    /// Returns whether the log has neither an entry nor a vote.
     pub(super) fn is_unused(&self) -> io::Result<bool> {
         Ok(self.last_index().is_none() && self.meta::<Vote>(VOTE)?.is_none())
     }
 
-    /// Whether the log leads up to that entry, or on from it.
+    /// Returns whether the log has that entry, or has purged its index.
     pub(super) fn has(&self, id: LogId) -> io::Result<bool> {
         let purged = self.shared.ends.lock().purged;
         if purged.is_some_and(|purged| purged.index >= id.index) {
@@ -133,7 +131,7 @@ impl Log {
         Ok(found.first().is_some_and(|entry| entry.log_id() == id))
     }
 
-    /// Drops every entry, and makes that durable: the log goes on after `last`, which a snapshot has.
+    /// Durably drops every entry. The log continues after `last`, which a snapshot covers.
     pub(super) fn begin_after(&self, last: LogId) -> io::Result<()> {
         let mut ends = self.shared.ends.lock();
         let mut batch = self.shared.durable.batch();
@@ -149,26 +147,26 @@ impl Log {
         self.shared.durable.sync(&self.shared.db).map_err(storage)
     }
 
-    /// Who this log belongs to, as [`Log::save_identity`] stored it.
+    /// Reads the value of [`Log::save_identity`].
     pub(crate) fn identity<T: DeserializeOwned>(&self) -> io::Result<Option<T>> {
         self.meta(IDENTITY)
     }
 
-    /// Stores who this log belongs to, and makes it durable.
+    /// Durably stores the identity of the log's owner.
     pub(crate) fn save_identity<T: Serialize>(&self, identity: &T) -> io::Result<()> {
         self.put_meta(IDENTITY, identity)?;
         self.shared.durable.sync(&self.shared.db).map_err(storage)
     }
 
-    /// Whether this folder takes part in the group, as [`Log::save_admission`] stored it. Beside the identity, which an
-    /// older version writes without what it does not know.
+    /// Reads the value of [`Log::save_admission`]. It has its own key, because an older version would drop unknown fields when it rewrites
+    /// the identity.
     pub(crate) fn admission<T: DeserializeOwned>(&self) -> io::Result<Option<T>> {
-        self.meta(STANDING)
+        self.meta(ADMISSION)
     }
 
-    /// Stores whether this folder takes part in the group, and makes it durable.
+    /// Durably stores the admission state.
     pub(crate) fn save_admission<T: Serialize>(&self, admission: &T) -> io::Result<()> {
-        self.put_meta(STANDING, admission)?;
+        self.put_meta(ADMISSION, admission)?;
         self.shared.durable.sync(&self.shared.db).map_err(storage)
     }
 
@@ -186,7 +184,7 @@ impl Log {
         self.shared.db.write(batch).map_err(storage)
     }
 
-    /// The entries from `first` to before `end`, and no further one once they have so many bytes: the first one in any case.
+    /// Reads the entries in `first..end`, up to `bytes_max` bytes. The first entry is returned whatever its size.
     fn read(&self, first: u64, end: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
         let mut entries: Vec<Entry> = Vec::new();
         let mut bytes = 0;
@@ -203,10 +201,10 @@ impl Log {
         Ok(entries)
     }
 
-    /// Writes entries behind the last one, or refuses them all.
+    /// Appends all entries, or none.
     fn write_entries(&self, entries: impl Iterator<Item = Entry>) -> io::Result<()> {
         #[cfg(test)]
-        self.fail_if_wanted()?;
+        self.fail_if_injected()?;
         let mut ends = self.shared.ends.lock();
         let mut last = ends.last;
         let mut batch = self.shared.durable.batch();
@@ -230,13 +228,13 @@ impl Log {
 
 #[cfg(test)]
 impl Log {
-    /// From now on no entry can be written.
+    /// Makes every later append fail.
     pub(crate) fn fail_writes(&self) {
         let fails = &self.shared.fails;
         fails.store(true, std::sync::atomic::Ordering::SeqCst);
     }
 
-    fn fail_if_wanted(&self) -> io::Result<()> {
+    fn fail_if_injected(&self) -> io::Result<()> {
         match self.shared.fails.load(std::sync::atomic::Ordering::SeqCst) {
             true => Err(io::Error::other("no room, as the test wants it")),
             false => Ok(()),
@@ -254,33 +252,33 @@ fn refuse_gap(last: Option<LogId>, next: LogId) -> io::Result<()> {
     }
 }
 
-fn open_database(folder: &Path) -> io::Result<DB> {
-    // Room that is set aside before it is used makes no sync faster, and an empty log would take 70 MB.
+fn open_database(dir: &Path) -> io::Result<DB> {
+    // Preallocation does not speed up syncs, and would make an empty log take 70 MB.
     let mut options = Options::default()
         .get_options_from_string("allow_fallocate=false")
         .expect("RocksDB has this option");
     options.create_if_missing(true);
     options.create_missing_column_families(true);
-    // What a power cut left behind the last sync was cut off before; what is dropped here all the same is noticed.
+    // `wal` has already truncated the unsynced tail after a power cut, and detects it if RocksDB drops more.
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     options.set_track_and_verify_wals_in_manifest(true);
     options.set_atomic_flush(true);
     options.set_write_buffer_size(MEMTABLE_BYTES);
     options.set_max_total_wal_size(4 * MEMTABLE_BYTES as u64);
-    // A write that RocksDB stops would look like a disk that hangs. There is little to work off: Raft waits for each sync.
+    // A write stall would look like a hung disk. The backlog stays small, because Raft waits for each sync.
     options.set_max_write_buffer_number(i32::MAX);
     options.set_level_zero_slowdown_writes_trigger(i32::MAX);
     options.set_level_zero_stop_writes_trigger(i32::MAX);
     options.set_soft_pending_compaction_bytes_limit(usize::MAX / 2);
     options.set_hard_pending_compaction_bytes_limit(usize::MAX / 2);
-    // RocksDB's own diary, without statistics every ten minutes.
+    // RocksDB's info log is kept small, without periodic statistics.
     options.set_stats_dump_period_sec(0);
-    options.set_max_log_file_size(DIARY_BYTES);
+    options.set_max_log_file_size(INFO_LOG_BYTES);
     options.set_keep_log_file_num(4);
     options.set_max_open_files(64);
     DB::open_cf_with_opts(
         &options,
-        folder,
+        dir,
         [(LOG, options.clone()), (META, options.clone())],
     )
     .map_err(storage)
@@ -313,7 +311,7 @@ fn entries_from(db: &DB, from: u64) -> impl Iterator<Item = io::Result<(u64, Box
     .map(|item| {
         let (key, value) = item.map_err(storage)?;
         let index = <[u8; 8]>::try_from(&key[..])
-            .map_err(|_| codec::invalid("a key of the log is no index".to_string()))?;
+            .map_err(|_| codec::invalid("a key of the log is not an index".to_string()))?;
         Ok((u64::from_be_bytes(index), value))
     })
 }
@@ -364,12 +362,12 @@ impl RaftLogReader<TypeConfig> for Log {
         self.read(first, end, usize::MAX)
     }
 
-    /// For a message to another manager.
+    /// Reads the entries for one message to another manager.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         self.read(start, end, LOG_READ_BYTES_MAX)
     }
 
-    /// For the state machine, which has thousands to apply after a start: never all of them in memory.
+    /// Streams entries to the state machine, which applies thousands after a start, without holding all of them in memory.
     async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
@@ -378,7 +376,7 @@ impl RaftLogReader<TypeConfig> for Log {
         let parts = stream::unfold((self.clone(), first), move |(log, first)| async move {
             let entries = match log.read(first, end, LOG_READ_BYTES_MAX) {
                 Ok(entries) => entries,
-                // Nothing is asked after it.
+                // The stream ends after the error.
                 Err(error) => return Some((vec![Err(error)], (log, u64::MAX))),
             };
             let next = entries.last()?.log_id().index + 1;
@@ -417,7 +415,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        // Not synced: an older one is right too, and recovery waits for the leader's.
+        // No sync is needed: an older value is also correct, and recovery waits for the leader's.
         self.put_meta(COMMITTED, &committed)
     }
 
@@ -467,7 +465,7 @@ impl RaftLogStorage<TypeConfig> for Log {
         self.shared.db.write(batch).map_err(storage)?;
         ends.purged = Some(log_id);
         self.shared.sizes.purge(log_id.index);
-        // By index: an entry of an older term may lie behind the one up to which is purged.
+        // The comparison is by index, because an entry of an older term may follow the last purged one.
         if ends.last.is_none_or(|last| last.index <= log_id.index) {
             ends.last = Some(log_id);
         }

@@ -1,96 +1,84 @@
-//! What a leader keeps in order without being asked: it finishes changes of the managers that an earlier leader left half
-//! done, binds the id of each manager's data folder in the tables, which lets a new folder in (`admission`), and one that
-//! was set back (`set_back`), and tells the group of managers that have other addresses (`moved`).
+//! The leader's background maintenance of the membership. The task finishes changes that an earlier leader left incomplete, binds the
+//! directory ids of new (`admission`) and rolled-back (`set_back`) managers in the tables, and records changed addresses (`moved`).
 
-use super::group::Group;
-use super::membership::Manager;
-use super::probe::ProbeResult;
+use super::member::Member;
+use super::membership_steps::Reconfigurer;
+use super::moved::find_moved;
+use super::outdated::OutdatedCheck;
+use super::set_back::awaiting_readmission;
+use openraft::ChangeMembers;
+use std::sync::Arc;
 use std::time::Duration;
 use understudy_proto::failure::Failure;
 
 const PAUSE: Duration = Duration::from_millis(500);
-const ANSWER_LIMIT: Duration = Duration::from_millis(500);
 
-/// Ends with the group.
-pub(super) async fn repair_membership(group: Group) {
-    while !group.has_stopped() {
-        let news = group.identity().admission().news().notified();
-        if group.leader().here
-            && let Err(failure) = group.repair().await
+/// Runs until the group stops.
+pub(super) async fn repair_membership(steps: Arc<Reconfigurer>, outdated: Arc<OutdatedCheck>) {
+    let member = &steps.member;
+    while !member.has_stopped() {
+        let greeted = member.admission().wakeup().notified();
+        if member.leader().here
+            && let Err(failure) = repair(&steps, &outdated).await
         {
-            tracing::debug!(%failure, "the managers are not in order yet");
+            tracing::debug!(%failure, "membership: repair failed; retrying");
         }
-        // While nobody leads the next leader is awaited, which may be this one.
-        let pause = match group.leader().leader {
+        // Without a leader the task polls faster, because this manager may be elected next.
+        let pause = match member.leader().leader {
             Some(_) => PAUSE,
             None => PAUSE / 10,
         };
-        let _ = tokio::time::timeout(pause, news).await;
+        let _ = tokio::time::timeout(pause, greeted).await;
     }
 }
 
-impl Group {
-    async fn repair(&self) -> Result<(), Failure> {
-        self.clear_doubts().await?;
-        self.put_in_order().await?;
-        self.tell_moved().await
-    }
+async fn repair(steps: &Reconfigurer, outdated: &OutdatedCheck) -> Result<(), Failure> {
+    outdated.ensure_current().await?;
+    finish_changes(steps).await?;
+    update_addresses(steps).await
+}
 
-    async fn put_in_order(&self) -> Result<(), Failure> {
-        if self.is_in_order() {
-            return Ok(());
-        }
-        let _turn = self.changes().turn().await;
-        self.leave_joint().await?;
-        self.bind_folders().await?;
-        let learners = self.managers().into_iter().filter(|known| !known.voter);
-        for learner in learners {
-            tracing::info!(
-                manager = learner.id,
-                "adding a manager that was left half added"
-            );
-            self.promote_learner(learner.id).await?;
-        }
-        Ok(())
+async fn finish_changes(steps: &Reconfigurer) -> Result<(), Failure> {
+    if is_settled(&steps.member) {
+        return Ok(());
     }
+    let _guard = steps.lock.lock().await;
+    steps.leave_joint().await?;
+    steps.bind_dirs().await?;
+    let learners = steps
+        .member
+        .managers()
+        .into_iter()
+        .filter(|known| !known.voter);
+    for learner in learners {
+        tracing::info!(
+            manager = learner.id,
+            "membership: resuming the addition of a manager"
+        );
+        steps.promote_learner(learner.id).await?;
+    }
+    Ok(())
+}
 
-    /// Of all managers that answer. In the leader's turn only: whose folder is unbound may be on its way out.
-    pub(super) async fn bind_folders(&self) -> Result<(), Failure> {
-        self.take_in_again().await?;
-        for manager in self.managers() {
-            if self.identity().admission().folder_of(manager.id).is_empty() {
-                let folder = self.ask_for_folder(&manager).await;
-                self.bind_folder(manager.id, folder).await?;
-            }
-        }
-        Ok(())
+/// Records the new addresses in the membership. Runs at the leader.
+async fn update_addresses(steps: &Reconfigurer) -> Result<(), Failure> {
+    let moved = find_moved(&steps.member).await;
+    if moved.is_empty() {
+        return Ok(());
     }
+    let _guard = steps.lock.lock().await;
+    steps
+        .change_membership(ChangeMembers::SetNodes(moved))
+        .await
+}
 
-    fn is_in_order(&self) -> bool {
-        let members = self.membership();
-        let members = members.membership();
-        let bound = |id: &u64| !self.identity().admission().folder_of(*id).is_empty();
-        members.get_joint_config().len() < 2
-            && members.voter_ids().any(|id| id == self.id())
-            && members.learner_ids().next().is_none()
-            && members.nodes().all(|(id, _)| bound(id))
-            && self.to_take_in().is_empty()
-    }
-
-    /// Empty: nobody of this cluster answers, or it has none.
-    async fn ask_for_folder(&self, manager: &Manager) -> String {
-        if manager.id == self.id() {
-            return self.identity().admission().folder();
-        }
-        let asked = self.probe_manager(manager.id, &manager.node, ANSWER_LIMIT);
-        let ProbeResult::Manager(met) = asked.await else {
-            return String::new();
-        };
-        // One that waits to be added is of no cluster yet. A voter like that has forgotten what it acknowledged.
-        let waits = met.cluster_id.is_empty() && !manager.voter;
-        match waits || self.identity().check(&met.cluster_id).is_ok() {
-            true => met.folder,
-            false => String::new(),
-        }
-    }
+fn is_settled(member: &Member) -> bool {
+    let members = member.membership();
+    let members = members.membership();
+    let bound = |id: &u64| !member.admission().bound_dir_id(*id).is_empty();
+    members.get_joint_config().len() < 2
+        && members.voter_ids().any(|id| id == member.id())
+        && members.learner_ids().next().is_none()
+        && members.nodes().all(|(id, _)| bound(id))
+        && awaiting_readmission(member).is_empty()
 }

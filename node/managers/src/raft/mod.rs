@@ -1,36 +1,41 @@
-//! The managers' Raft group, which keeps the tables, and what its leader does for the nodes.
+//! The managers' Raft group, which replicates the tables, and the control task that its leader runs for the nodes.
 //!
-//! The only folder that names openraft. [`Group`] is the group as everybody else sees it; docs/manager.md tells what people
-//! see of it. Four parts:
+//! This is the only module that uses openraft. [`Group`] is its interface; docs/manager.md has the operator's view. The files form layers,
+//! and each file imports only from its own layer and the ones listed before it:
 //!
-//! - what openraft asks for: `types`, `codec`, `log` and `flush`, `state_machine` and `snapshot`, `folder` of both, `network`
-//!   and `server`, `runtime`; `compaction` limits the log in bytes;
-//! - who is in the group: `identity`, `admission` and `bootstrap` of this manager, `acknowledged` of the others,
-//!   `membership` and its steps of all, `moved`, `outdated`, `set_back` and `lives`, `recover`;
-//! - leading: `leadership`, `heartbeat`, and `leader_call` from any manager to the one that leads; `round_trips` and `sync_time` say
-//!   whether Raft's settings fit the distances and the disk;
-//! - `control` of the nodes, which `dispatch` carries out.
+//! 1. Storage for openraft: `types`, `codec`, `runtime`, `settings`, `log`, `flush`, `state_machine`, `snapshot`, `compaction`, `data_dir`,
+//!    `sync_time`.
+//! 2. Identity and transport: `generation`, `admission`, `identity`, `acknowledged`, `round_trips`, `network`, `leader_id`.
+//! 3. `member`, the local Raft instance, and what needs only that: `heartbeat`, `leader_call`, `set_back`, `event_log`, `describe`,
+//!    `manager_list`.
+//! 4. The parts of [`Group`], each with its own state: `outdated`, `probe`, `leadership`, `membership_steps`, `membership`. With them go
+//!    `bootstrap`, `moved`, `candidate`, `membership_repair`, `inbox` and `recover`.
+//! 5. `group`, and its users: `server`, `control`, `dispatch`, `features`.
 
 mod acknowledged;
 mod admission;
 mod bootstrap;
+mod candidate;
 mod codec;
 mod compaction;
 mod control;
+mod data_dir;
 mod describe;
 mod dispatch;
+mod event_log;
 mod features;
 mod flush;
-mod folder;
+mod generation;
 mod group;
 mod heartbeat;
 mod identity;
+mod inbox;
 mod leader_call;
 mod leader_id;
 mod leadership;
-mod lives;
 mod log;
 mod manager_list;
+mod member;
 mod membership;
 mod membership_repair;
 mod membership_steps;
@@ -54,13 +59,14 @@ mod tests;
 
 pub use admission::Exclusion;
 pub use control::{ClusterControl, ClusterControlSettings};
-pub use group::{Answered, Group, StartError};
-pub use leader_call::{Distance, LeaderRequest, LeaderResponse};
-pub use leadership::LeaderView;
-pub use membership::{Manager, parse_managers};
+pub use group::{CallCounts, Group, StartError};
+pub use leader_call::{LeaderRequest, LeaderResponse};
+pub use leadership::Answered;
+pub use member::{LeaderView, Manager, Member};
+pub use membership::parse_managers;
 pub use recover::LostManager;
-pub use round_trips::RoundTrips;
-pub use server::{CallCounts, RaftServer};
+pub use round_trips::{Distance, RoundTrips};
+pub use server::RaftServer;
 pub use settings::{GroupConfig, RaftSettings};
 pub use state_machine::TablesView;
 pub use types::ManagerNode;

@@ -1,18 +1,16 @@
-//! Calls to the other managers, over the `Raft` service of `internal.proto`.
+//! The client side of the `Raft` service of `internal.proto`: calls to the other managers.
 //!
-//! One connection a manager for the log, votes and heartbeats (HTTP/2 keeps them apart) and a further one for
-//! snapshots and large appends, behind which a keep-alive ping may wait long.
-//! Connections are made when needed and made again when they break; how long to wait between attempts is
-//! openraft's backoff. Every call has a limit here, which holds instead of openraft's, and says for whom and of which cluster
-//! it is. Heartbeats tell the round trip.
+//! Each peer has one connection for appends, votes and heartbeats, which HTTP/2 multiplexes. A second connection carries snapshots and
+//! large appends, which could delay a keep-alive ping for long. Connections are made on demand and again when they break, with openraft's
+//! backoff. Every call has its own timeout, which replaces openraft's, and names its target manager and cluster. Heartbeats measure the
+//! round trip.
 
 use super::acknowledged::Acknowledged;
+use super::admission::{new_dir_id, reports_lost_entry};
 use super::codec;
 use super::identity::Identity;
-use super::outdated::tells_of_loss;
 use super::round_trips::RoundTrips;
-use super::runtime::with_own_limit;
-use super::set_back::asks_with;
+use super::runtime::with_own_timeout;
 use super::types::{ManagerNode, Snapshot, TypeConfig, Vote};
 use bytes::Bytes;
 use openraft::errors::{
@@ -42,18 +40,18 @@ use understudy_proto::v1::raft_client::RaftClient;
 use understudy_proto::v1::raft_request::Kind;
 use understudy_proto::v1::{RaftRequest, SnapshotChunk};
 
-/// Bytes of a snapshot in one message.
+/// The maximum number of snapshot bytes in one message.
 pub(super) const CHUNK_BYTES: usize = 1024 * 1024;
-/// The longest time for a call that carries little, as a rule: several times the longest round trip that managers can have. One that
-/// hangs holds up the next heartbeat for so long.
-const CALL_LIMIT: Duration = Duration::from_secs(1);
-/// What carries more gets a second longer for so many bytes, so that a slow link takes long and not for ever.
+/// The default timeout of a small call, several times the longest supported round trip. A call that hangs delays the next heartbeat by this
+/// time.
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// A larger call gets one more second for this many bytes, so that it can finish on a slow link.
 const BYTES_PER_SECOND: usize = 128 * 1024;
 
-/// What the other end may take to keep a snapshot and to make its tables of it.
-const SNAPSHOT_LIMIT: Duration = Duration::from_secs(60);
+/// The time that the receiver gets to store a snapshot and build its tables from it.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a message of that length may take beyond [`CALL_LIMIT`].
+/// Returns the extra time for a message of that size, beyond [`CALL_TIMEOUT`].
 fn for_bytes(bytes: usize) -> Duration {
     Duration::from_secs((bytes / BYTES_PER_SECOND) as u64)
 }
@@ -64,17 +62,17 @@ pub(crate) struct Links {
     identity: Arc<Identity>,
     connector: Connector,
     round_trips: RoundTrips,
-    /// Parts of snapshots that went out, to whomever.
+    /// The number of snapshot chunks sent to all peers.
     parts_sent: Arc<AtomicU64>,
     channels: Arc<Mutex<BTreeMap<(String, Lane), Channel>>>,
     acknowledged: Acknowledged,
-    /// For a call that carries little. Where managers wait long for a leader their disks may be slow, and answers come late.
-    call_limit: Duration,
-    /// Where managers are called that do not answer where the group has them: by id and that address.
-    elsewhere: Arc<Mutex<BTreeMap<(u64, String), String>>>,
+    /// The timeout of a small call. It grows with the election timeout, because a long one suggests slow disks and late responses.
+    call_timeout: Duration,
+    /// The addresses of managers that have moved, by manager id and recorded address.
+    overrides: Arc<Mutex<BTreeMap<(u64, String), String>>>,
 }
 
-/// What one connection is for.
+/// The purpose of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Lane {
     Calls,
@@ -82,7 +80,7 @@ pub(crate) enum Lane {
 }
 
 impl Links {
-    /// `election_timeout`: the longest.
+    /// `election_timeout` is the maximum election timeout.
     pub(crate) fn new(
         identity: Arc<Identity>,
         connector: Connector,
@@ -95,28 +93,28 @@ impl Links {
             parts_sent: Arc::default(),
             channels: Arc::default(),
             acknowledged: Acknowledged::default(),
-            call_limit: CALL_LIMIT.max(election_timeout),
-            elsewhere: Arc::default(),
+            call_timeout: CALL_TIMEOUT.max(election_timeout),
+            overrides: Arc::default(),
         }
     }
 
-    /// From now on that manager is called at `to` instead. Whether that is new.
-    pub(super) fn call_elsewhere(&self, manager: u64, from: &str, to: &str) -> bool {
+    /// Redirects calls for the manager to `to`. Returns whether the redirection is new.
+    pub(super) fn override_address(&self, manager: u64, from: &str, to: &str) -> bool {
         let key = (manager, from.to_string());
-        let before = self.elsewhere.lock().insert(key, to.to_string());
+        let before = self.overrides.lock().insert(key, to.to_string());
         before.as_deref() != Some(to)
     }
 
-    /// That manager is back where the group has it.
-    pub(super) fn call_where_known(&self, manager: u64, address: &str) {
+    /// Ends the redirection, because the manager is back at its recorded address.
+    pub(super) fn clear_override(&self, manager: u64, address: &str) {
         let key = (manager, address.to_string());
-        self.elsewhere.lock().remove(&key);
+        self.overrides.lock().remove(&key);
     }
 
-    /// Where that manager is called, which the group has at `address`.
-    pub(super) fn place_of(&self, manager: u64, address: &str) -> String {
-        let elsewhere = self.elsewhere.lock();
-        let found = elsewhere.get(&(manager, address.to_string()));
+    /// Returns the address at which to call a manager whose recorded address is `address`.
+    pub(super) fn address_of(&self, manager: u64, address: &str) -> String {
+        let overrides = self.overrides.lock();
+        let found = overrides.get(&(manager, address.to_string()));
         found.map_or(address, String::as_str).to_string()
     }
 
@@ -128,7 +126,7 @@ impl Links {
         &self.round_trips
     }
 
-    /// Rises while somebody takes a snapshot, which may be long before it acknowledges anything.
+    /// Shows progress during a snapshot transfer, which may last long before the receiver acknowledges anything.
     pub(super) fn parts_sent(&self) -> u64 {
         self.parts_sent.load(Ordering::Relaxed)
     }
@@ -139,12 +137,12 @@ impl Links {
             .max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX)
     }
 
-    /// How long a connection may be silent before it gets a ping. Managers depend on each other more than nodes do.
+    /// Returns the idle time before a keep-alive ping. It is half that of nodes, because managers depend on each other more.
     fn keepalive(&self) -> Duration {
         self.connector.timeouts().keepalive() / 2
     }
 
-    /// A connection of its own, for an address that may be nobody's.
+    /// Returns an uncached connection, for an address that is not verified yet.
     pub(super) fn once(&self, address: &str) -> Result<Channel, String> {
         let timeout = self.keepalive();
         self.connector
@@ -203,48 +201,51 @@ impl Peer {
     async fn call<Q: Serialize, A: DeserializeOwned>(
         &self,
         kind: Kind,
-        question: &Q,
+        message: &Q,
     ) -> Result<A, RPCError<TypeConfig>> {
-        self.call_by(&self.bound(), kind, question).await
+        self.call_bound(&self.bound(), kind, message).await
     }
 
-    /// With which folder the tables have it.
+    /// Returns the directory id that the tables bind to the peer.
     fn bound(&self) -> String {
-        self.links.identity.admission().folder_of(self.target)
+        self.links.identity.admission().bound_dir_id(self.target)
     }
 
-    /// By which folder it is called. An error: this manager sits out, and calls nobody.
-    fn to_call(&self, bound: &str) -> Result<String, RPCError<TypeConfig>> {
-        if self.links.identity.admission().sits_out() {
-            return Err(unreachable("this manager was set back"));
+    /// Returns the directory id by which to address the peer. Fails if this manager was rolled back, because it must then make no calls.
+    fn target_dir_id(&self, bound: &str) -> Result<String, RPCError<TypeConfig>> {
+        if self.links.identity.admission().is_rolled_back() {
+            return Err(unreachable("this manager was rolled back"));
         }
-        Ok(self.links.acknowledged.to_call(self.target, bound))
+        Ok(self.links.acknowledged.target_dir_id(self.target, bound))
     }
 
-    /// Nothing counts that a manager answers which was set back.
-    fn check_counts(&self, bound: &str) -> Result<(), RPCError<TypeConfig>> {
-        match self.links.acknowledged.is_set_back(self.target, bound) {
-            true => Err(unreachable("it lacks entries that it had acknowledged")),
+    /// Fails if the peer has lost log entries that it had acknowledged. Its votes and acks must not count towards a quorum until it is
+    /// readmitted.
+    fn reject_if_rolled_back(&self, bound: &str) -> Result<(), RPCError<TypeConfig>> {
+        match self.links.acknowledged.is_rolled_back(self.target, bound) {
+            true => Err(unreachable(
+                "the peer lacks entries that it had acknowledged",
+            )),
             false => Ok(()),
         }
     }
 
-    async fn call_by<Q: Serialize, A: DeserializeOwned>(
+    async fn call_bound<Q: Serialize, A: DeserializeOwned>(
         &self,
         bound: &str,
         kind: Kind,
-        question: &Q,
+        message: &Q,
     ) -> Result<A, RPCError<TypeConfig>> {
         let request = RaftRequest {
             cluster_id: self.links.identity.to_wire().into(),
             target: self.target,
             kind: kind.into(),
-            payload: codec::encode_bytes(question).map_err(|error| broken(&error))?,
-            from_folder: self.links.identity.admission().folder(),
-            target_folder: self.to_call(bound)?,
+            payload: codec::encode_bytes(message).map_err(|error| codec_error(&error))?,
+            from_folder: self.links.identity.admission().dir_id(),
+            target_folder: self.target_dir_id(bound)?,
         };
-        let (lane, limit) = match request.payload.len() < LARGE_REQUEST_BYTES {
-            true => (Lane::Calls, self.links.call_limit),
+        let (lane, timeout) = match request.payload.len() < LARGE_REQUEST_BYTES {
+            true => (Lane::Calls, self.links.call_timeout),
             false => (
                 Lane::Transfers,
                 self.links.connector.timeouts().transfer_timeout(),
@@ -252,12 +253,12 @@ impl Peer {
         };
         let channel = self.channel(lane)?;
         let mut client = Links::client(channel.clone());
-        let limit = limit + for_bytes(request.payload.len());
-        let answer = with_own_limit(tokio::time::timeout(limit, client.call(request))).await;
-        let answer = answer.map_err(|_| RPCError::Timeout(self.timeout(kind, limit)))?;
+        let timeout = timeout + for_bytes(request.payload.len());
+        let answer = with_own_timeout(tokio::time::timeout(timeout, client.call(request))).await;
+        let answer = answer.map_err(|_| RPCError::Timeout(self.timeout(kind, timeout)))?;
         let answer = answer.map_err(|status| self.refused(&channel, &status))?;
-        self.check_counts(bound)?;
-        codec::decode(&answer.into_inner().payload).map_err(|error| broken(&error))
+        self.reject_if_rolled_back(bound)?;
+        codec::decode(&answer.into_inner().payload).map_err(|error| codec_error(&error))
     }
 
     fn refused(&self, channel: &Channel, status: &Status) -> RPCError<TypeConfig> {
@@ -269,19 +270,22 @@ impl Peer {
         if refusal.reason == Reason::NotAllowed {
             channel.reconnect();
         }
-        if tells_of_loss(&refusal) {
-            admission.set_back(&refusal.message);
+        if reports_lost_entry(&refusal) {
+            admission.exclude_rolled_back(&refusal.message);
         }
-        if let Some(folder) = asks_with(&refusal)
-            && self.links.acknowledged.asks(self.target, folder)
+        if let Some(folder) = new_dir_id(&refusal)
+            && self
+                .links
+                .acknowledged
+                .on_readmission_request(self.target, folder)
         {
-            admission.news().notify_waiters();
+            admission.wakeup().notify_waiters();
         }
         failed(status)
     }
 
     fn channel(&self, lane: Lane) -> Result<Channel, RPCError<TypeConfig>> {
-        let address = self.links.place_of(self.target, &self.address);
+        let address = self.links.address_of(self.target, &self.address);
         let member = MemberId::Manager(self.target);
         let channel = self.links.channel(&address, lane, member);
         channel.map_err(|why| RPCError::Unreachable(Unreachable::from_string(why)))
@@ -315,8 +319,8 @@ impl Peer {
             cluster_id: self.links.identity.to_wire().into(),
             header,
             data: Bytes::new(),
-            from_folder: admission.folder(),
-            target_folder: self.to_call(bound)?,
+            from_folder: admission.dir_id(),
+            target_folder: self.target_dir_id(bound)?,
         };
         let sent = self.links.parts_sent.clone();
         let parts = chunks(first, data).inspect(move |part| {
@@ -327,8 +331,8 @@ impl Peer {
             .install_snapshot(futures::stream::iter(parts))
             .await
             .map_err(|status| self.refused(&channel, &status))?;
-        self.check_counts(bound)?;
-        codec::decode(&answer.into_inner().payload).map_err(|error| broken(&error))
+        self.reject_if_rolled_back(bound)?;
+        codec::decode(&answer.into_inner().payload).map_err(|error| codec_error(&error))
     }
 }
 
@@ -342,7 +346,7 @@ fn chunks(first: SnapshotChunk, mut data: Bytes) -> impl Iterator<Item = Snapsho
     std::iter::once(first).chain(rest)
 }
 
-/// What a status says to openraft: to wait before the next attempt, or not.
+/// Maps a status to an openraft error. openraft backs off after `Unreachable`, and retries at once after `Network`.
 fn failed(status: &Status) -> RPCError<TypeConfig> {
     match status.code() {
         Code::Cancelled | Code::Aborted => RPCError::Network(NetworkError::new(status)),
@@ -354,11 +358,11 @@ fn unreachable(why: &str) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::from_string(why))
 }
 
-fn broken(error: &std::io::Error) -> RPCError<TypeConfig> {
+fn codec_error(error: &std::io::Error) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::new(error))
 }
 
-/// What goes before the bytes of a snapshot.
+/// The header that precedes the bytes of a snapshot.
 #[derive(Serialize, serde::Deserialize)]
 pub(super) struct SnapshotHeader {
     pub(super) target: u64,
@@ -376,12 +380,12 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let acknowledged = self.links.acknowledged();
         let bound = self.bound();
-        let call = acknowledged.sends(self.target, &bound, &rpc);
+        let call = acknowledged.on_send(self.target, &bound, &rpc);
         let sent = Instant::now();
-        let answer = self.call_by(&bound, Kind::Append, &rpc).await?;
-        acknowledged.answered(&call, &answer);
-        self.check_counts(&bound)?;
-        // With entries the other end's disk is waited for.
+        let answer = self.call_bound(&bound, Kind::Append, &rpc).await?;
+        acknowledged.on_response(&call, &answer);
+        self.reject_if_rolled_back(&bound)?;
+        // Only empty appends are measured, because the others include the peer's disk.
         if rpc.entries.is_empty() {
             let round_trips = self.links.round_trips();
             round_trips.measured(self.target, sent.elapsed());
@@ -417,11 +421,11 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             vote,
             bytes: snapshot.snapshot.len() as u64,
         };
-        let header =
-            codec::encode_bytes(&header).map_err(|error| StreamingError::from(broken(&error)))?;
+        let header = codec::encode_bytes(&header)
+            .map_err(|error| StreamingError::from(codec_error(&error)))?;
         // The last parts are still in buffers when they count as sent.
-        let (limit, progress) = (
-            SNAPSHOT_LIMIT + for_bytes(4 * CHUNK_BYTES),
+        let (timeout, progress) = (
+            SNAPSHOT_TIMEOUT + for_bytes(4 * CHUNK_BYTES),
             Progress::default(),
         );
         let bound = self.bound();
@@ -431,15 +435,15 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 .await?;
             if let Some(last) = snapshot.meta.last_log_id.filter(|_| answer.vote == vote) {
                 let acknowledged = self.links.acknowledged();
-                acknowledged.took_snapshot(self.target, &bound, vote, last.index);
+                acknowledged.on_snapshot(self.target, &bound, vote, last.index);
             }
             Ok::<_, RPCError<TypeConfig>>(answer)
         };
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
-            sent = progress.unless_stalled(limit, 1, sending) => match sent {
+            sent = progress.unless_stalled(timeout, 1, sending) => match sent {
                 Ok(answer) => answer.map_err(StreamingError::from),
-                Err(_) => Err(StreamingError::Timeout(self.timeout(Kind::Append, limit))),
+                Err(_) => Err(StreamingError::Timeout(self.timeout(Kind::Append, timeout))),
             },
         }
     }

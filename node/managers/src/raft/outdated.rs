@@ -1,276 +1,234 @@
-//! Whether somebody has seen later tables than this manager has.
+//! Detects that a node or manager has seen newer tables than this manager has.
 //!
-//! Nodes and other managers tell which tables they have seen. That ends a manager of which the tables were set back, and one of a group
-//! that was recovered without it. What only may be is looked into before this manager acts as leader
-//! again.
+//! Nodes and managers report the tables that they have seen. Such a report stops a manager whose tables were rolled back, or whose group
+//! was recovered without it. A report that is inconclusive is resolved before this manager acts as leader again.
 //!
-//! A version of the tables is the number of the last recovery, then the revision. Managers tell each other theirs. Nodes tell with every
-//! call the newest that they ever followed, which is also in their file `TABLES`; and they take no seal of managers from before a
-//! recovery.
+//! A version of the tables is the number of the last recovery, followed by the revision. Managers report their own version. With every call
+//! a node reports the newest version that it ever followed, which it keeps in its file `TABLES`. A node also rejects seals from managers
+//! that predate a recovery.
 //!
-//! | who hears of | ends |
+//! | report | effect |
 //! |---|---|
-//! | a later recovery | at once, with status 4, and at every later start |
-//! | a later revision, and leads | with status 3, if it still lacks that revision after a majority has confirmed its leadership. Until then it grants no lease and takes no command |
-//! | a later revision, and follows | not: it may be a moment behind |
+//! | a later recovery | The manager exits at once with status 4, and so at every later start. |
+//! | a later revision, at a leader | The leader grants no lease and accepts no command until a quorum confirms it. If it still lacks the revision, it exits with status 3. |
+//! | a later revision, at a follower | None, because a follower may lag. |
 //!
-//! # Why no acknowledged change of the tables is lost without a word
+//! # Why no acknowledged change of the tables is lost silently
 //!
-//! 1. What somebody has seen was applied by some manager, so a majority had it on their disks.
-//! 2. A leader has everything that was committed before a majority confirmed it, as long as disks keep what they acknowledged. If it lacks
-//!    what was seen, they did not, and whoever of them leads next ends as well.
-//! 3. If changes were made since, the revision may have passed the one that was seen. So nodes also tell which leader, by term, had which
-//!    revision. Each later leader began with at least that; managers remember with which revision the last 256 terms began. And a manager
-//!    that has applied a lost entry finds another one in its place, and refuses the leader, which ends too.
+//! 1. A reported change was applied by some manager, so a majority had it on disk.
+//! 2. A leader has everything that was committed before a majority confirmed it, provided that disks keep what they acknowledged. If the
+//!    leader lacks a reported change, the disks did not, and the next leader from that majority exits too.
+//! 3. Changes since the rollback may have raised the revision beyond the reported one. So nodes also report which leader, by term, had
+//!    which revision. Every later leader began with at least that revision, and managers remember the first revision of the last 256 terms.
+//!    Also, a manager that has applied a lost entry finds another entry at its index and rejects the leader, which then exits.
 //!
-//! Two things are not found out: changes that only managers saw which all went back, and old tables whose nodes and other managers are
-//! all out of reach. A manager whose folder alone went back passes for one that was away after a change of leaders (`acknowledged`), and
-//! catches up; if a majority was made with it that forgot something, the rules above end that.
+//! Two cases are not detected: changes that only rolled-back managers saw, and old tables whose nodes and other managers are all
+//! unreachable. After a change of leader, a single rolled-back manager looks like one that was down (`acknowledged`), and catches up. If it
+//! helped to form a majority that has lost entries, the rules above stop that majority.
 
-use super::group::{Group, stopped};
+use super::admission::LOST_ENTRY;
+use super::identity::cluster_of;
+use super::member::Member;
 use super::network::Lane;
-use super::probe::ProbeResult;
 use super::types::{LogId, TypeConfig};
 use bytes::Bytes;
-use futures::future::{join, join_all};
+use futures::future::join_all;
+use openraft::async_runtime::WatchReceiver;
 use openraft::raft::AppendEntriesRequest;
-use openraft::raft::linearizable_read::{Linearizer, ReadLogId};
 use openraft::vote::RaftLeaderId;
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::timeout;
 use understudy_ports::identity::MemberId;
 use understudy_ports::wire::manager_calls::to_seen_tables;
 use understudy_proto::failure::{Failure, Reason};
+use understudy_proto::v1;
 use understudy_proto::v1::replica_client::ReplicaClient;
-use understudy_proto::v1::{ControlRequest, GreetResponse, ManagersVersion};
-use understudy_proto::{ClusterId, Revision, v1};
+use understudy_proto::v1::{ControlRequest, ManagersVersion};
 use understudy_protocol::features::Feature;
-use understudy_protocol::tables::recovery::{Led, Seen, SeenTables, TablesVersion};
+use understudy_protocol::tables::recovery::{Led, Seen, SeenTables};
 use understudy_protocol::tables::{NodeRow, NodeState, Tables};
 
-/// How long a manager that starts listens before it stands for election. Whoever runs answers at once.
-const LOOK_AROUND: Duration = Duration::from_millis(500);
-/// Any of them may have seen the newest tables.
-const NODES_ASKED: usize = 64;
-/// How long a majority may take to confirm this leader: many round trips.
-const CONFIRMED_WITHIN: Duration = Duration::from_secs(2);
+/// The maximum number of nodes to query. Any node may have seen the newest tables.
+const NODES_QUERIED_MAX: usize = 64;
+/// The time that a leader waits for a quorum to confirm it. Many round trips fit into it.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// In the metadata of a refusal: the entry that the leader has lost.
-const LOST: &str = "lost_entry";
-
-/// Whether a manager refused a call because its leader has lost what was committed.
-pub(super) fn tells_of_loss(refusal: &Failure) -> bool {
-    refusal.metadata.contains_key(LOST)
-}
-
-/// Who has seen which tables.
+/// A report of the tables that a node or manager has seen.
 #[derive(Clone, Debug)]
-pub(super) struct Witness {
+struct Report {
     seen: SeenTables,
     who: String,
 }
 
-impl Group {
-    /// Somebody has seen these tables. An error: this manager does not go on.
-    pub async fn heed(&self, seen: SeenTables, who: &str) -> Result<(), Failure> {
-        let witness = Witness {
+/// Compares this manager's tables with the versions that nodes and other managers have seen.
+pub(super) struct OutdatedCheck {
+    member: Arc<Member>,
+    /// A random id of this process. It distinguishes two leaders of one term.
+    process: u64,
+    /// The latest report of newer tables, until this manager's tables have caught up with it.
+    unresolved: Mutex<Option<Report>>,
+}
+
+impl OutdatedCheck {
+    pub(super) fn new(member: Arc<Member>) -> OutdatedCheck {
+        OutdatedCheck {
+            member,
+            process: rand::random(),
+            unresolved: Mutex::default(),
+        }
+    }
+
+    /// Handles a report that `who` has seen these tables. An error means that this manager must not act on its own tables.
+    pub(super) async fn heed(&self, seen: SeenTables, who: &str) -> Result<(), Failure> {
+        let report = Report {
             seen,
             who: who.to_string(),
         };
-        match self.judge(&witness, self.leads_in()) {
+        match self.judge(&report, self.leader_term()) {
             Seen::Known => Ok(()),
             Seen::Recovered => {
-                let admission = self.identity().admission();
+                let admission = self.member.admission();
                 Err(admission.recovered_without(who))
             }
             Seen::Newer => {
-                self.doubts().raise(witness);
-                self.clear_doubts().await
+                *self.unresolved.lock() = Some(report);
+                self.ensure_current().await
             }
         }
     }
 
-    /// The same of a process that does not tell of which recovery its tables are.
-    pub async fn heed_revision(&self, revision: Revision, who: &str) -> Result<(), Failure> {
-        let own = self.view().look(Tables::version);
-        let newest = TablesVersion { revision, ..own };
-        self.heed(newest.into(), who).await
-    }
-
-    /// `leads`: in which term this manager leads, if it does.
-    fn judge(&self, witness: &Witness, leads: Option<u64>) -> Seen {
-        let SeenTables { newest, led } = witness.seen;
-        let (found, own, one_a_term) = self.view().look(|tables| {
-            // Managers of the first release let two lead in one term.
+    /// `leads` is the term in which this manager leads, if it does.
+    fn judge(&self, report: &Report, leads: Option<u64>) -> Seen {
+        let SeenTables { newest, led } = report.seen;
+        let (found, own, one_a_term) = self.member.view.look(|tables| {
+            // Managers of the first release allowed two leaders in one term.
             let one_a_term = tables.may_use(Feature::Consent);
             (tables.judge(newest), tables.version(), one_a_term)
         });
         if found != Seen::Known || newest.recovery != own.recovery {
             return found;
         }
-        // The tables may have been set back, and have passed the revision since.
+        // The tables may have been rolled back, and may have passed the reported revision since.
         let another_led = leads.is_some_and(|term| {
-            let other = one_a_term && led.process != self.process();
+            let other = one_a_term && led.process != self.process;
             term < led.term || (term == led.term && other)
         });
-        match another_led || !self.view().terms(|terms| terms.follow(led)) {
+        match another_led || !self.member.view.terms(|terms| terms.follow(led)) {
             true => Seen::Newer,
             false => Seen::Known,
         }
     }
 
-    fn leads_in(&self) -> Option<u64> {
-        self.leadership().map(|leads| leads.term)
+    fn leader_term(&self) -> Option<u64> {
+        let metrics = self.member.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let leads = metrics.state.is_leader() && metrics.running_state.is_ok();
+        leads.then_some(metrics.current_term)
     }
 
-    /// What the leader tells the nodes of its tables.
-    pub fn leads_with(&self) -> Option<SeenTables> {
-        let (newest, term) = self.view().newest();
+    /// Returns the version of the tables that the leader reports to nodes.
+    pub(super) fn leads_with(&self) -> Option<SeenTables> {
+        let (newest, term) = self.member.view.newest();
         let led = Led {
             term,
             revision: newest.revision,
-            process: self.process(),
+            process: self.process,
         };
-        (self.leads_in() == Some(term)).then_some(SeenTables { newest, led })
+        (self.leader_term() == Some(term)).then_some(SeenTables { newest, led })
     }
 
-    /// To be asked before this manager acts as leader. Whoever follows may be behind for a moment; a leader has everything that was
-    /// committed before a majority confirmed it.
-    pub(super) async fn clear_doubts(&self) -> Result<(), Failure> {
-        let Some(witness) = self.doubts().latest() else {
+    /// Resolves a pending report. Call it before acting as leader. A follower may lag, but a leader must have everything that was committed
+    /// before a quorum confirmed it.
+    pub(super) async fn ensure_current(&self) -> Result<(), Failure> {
+        let Some(report) = self.unresolved.lock().clone() else {
             return Ok(());
         };
-        let leads = self.leads_in();
-        if self.judge(&witness, leads) == Seen::Known {
-            self.doubts().end(&witness);
+        let leads = self.leader_term();
+        if self.judge(&report, leads) == Seen::Known {
+            self.unresolved
+                .lock()
+                .take_if(|latest| latest.seen == report.seen);
             return Ok(());
         }
         if leads.is_none() {
             return Ok(());
         }
-        // An entry of the term in which it leads.
-        let confirmed = self.read_index_here(CONFIRMED_WITHIN).await?;
-        self.applied(confirmed).await?;
-        if self.judge(&witness, Some(confirmed.leader_id.term)) == Seen::Known {
+        // The read index is an entry of the term in which this manager leads.
+        let confirmed = self.member.read_index_here(CONFIRM_TIMEOUT).await?;
+        self.member.wait_applied(confirmed, CONFIRM_TIMEOUT).await?;
+        if self.judge(&report, Some(confirmed.leader_id.term)) == Seen::Known {
             return Ok(());
         }
-        let own = self.view().look(Tables::version);
-        let Witness { seen, who } = witness;
+        let own = self.member.view.look(Tables::version);
+        let Report { seen, who } = report;
         let (newest, led) = (seen.newest, seen.led);
-        Err(self.identity().admission().set_back(&match newest > own {
+        Err(self.member.admission().exclude_rolled_back(&match newest > own {
             true => format!("its tables end at {own}, and {who} has seen {newest}"),
             false => format!(
-                "its tables have no leader of term {}, who had revision {} when {who} heard of it",
+                "its tables have no leader of term {}, which had revision {} according to {who}",
                 led.term, led.revision
             ),
         }))
     }
 
-    async fn applied(&self, index: LogId) -> Result<(), Failure> {
-        let wait = Linearizer::new(self.id(), ReadLogId::from_log_id(index), None);
-        let waited = wait.try_await_ready(self.raft(), Some(CONFIRMED_WITHIN));
-        match waited.await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) => {
-                let why = "this manager is behind its own log";
-                Err(Failure::no(Reason::DeadlinePassed, why))
-            }
-            Err(error) => Err(stopped(&error)),
-        }
-    }
-
-    /// Refuses a leader that lacks an entry which is committed here: those who follow it have forgotten that a majority agreed on it, and
-    /// this manager's tables would differ from theirs without a word.
-    pub(super) fn check_remembers(
+    /// Rejects a leader that lacks an entry which is committed here. That leader's majority has lost the entry, and this manager's tables
+    /// would silently diverge from theirs.
+    pub(super) fn check_leader_log(
         &self,
         call: &AppendEntriesRequest<TypeConfig>,
     ) -> Result<(), Failure> {
-        let Some(applied) = self.view().applied() else {
+        let Some(applied) = self.member.view.applied() else {
             return Ok(());
         };
-        // One of an earlier term is told so by openraft.
+        // openraft itself rejects a leader of an earlier term.
         if call.vote.leader_id().term() < applied.leader_id.term {
             return Ok(());
         }
         let entries = call.entries.iter().map(|entry| entry.log_id);
-        let told = call.prev_log_id.into_iter().chain(entries);
-        let told = told.filter(|id| id.index <= applied.index).last();
+        let sent = call.prev_log_id.into_iter().chain(entries);
+        let sent = sent.filter(|id| id.index <= applied.index).last();
         let same = |id: LogId| match id.index == applied.index {
             true => id == applied,
-            false => self.identity().has_entry(id),
+            false => self.member.identity.has_entry(id),
         };
-        if told.is_none_or(same) {
+        if sent.is_none_or(same) {
             return Ok(());
         }
-        let id = self.id();
-        let why = format!("manager {id} has applied entry {applied}, which that log lacks");
-        self.identity().admission().waits_for(&format!(
-            "the leading manager has lost entry {applied}, which a majority had agreed on, and is not followed: if it does not end by \
-             itself, stop it"
+        let id = self.member.id();
+        let why = format!("manager {id} has applied entry {applied}, which the leader's log lacks");
+        self.member.admission().set_waiting(&format!(
+            "the leading manager has lost the committed entry {applied}, so this manager does not follow it: if the leader does not \
+             exit by itself, stop it"
         ));
-        Err(Failure::no(Reason::NotAllowed, why).with(LOST, applied.to_string()))
+        Err(Failure::no(Reason::NotAllowed, why).with(LOST_ENTRY, applied.to_string()))
     }
 
-    /// What another manager says of its tables, if they are of the same cluster.
-    pub(super) async fn heed_manager(
+    /// Handles the version of the tables that another manager reports, if that manager is in the same cluster.
+    pub(super) async fn on_manager_tables(
         &self,
         manager: u64,
         cluster_id: &[u8],
         tables: Option<v1::TablesVersion>,
     ) {
-        let here = self.view().look(Tables::cluster);
-        let same = here.is_some() && super::identity::cluster_of(cluster_id) == here;
+        let here = self.member.view.look(Tables::cluster);
+        let same = here.is_some() && cluster_of(cluster_id) == here;
         if let Some(tables) = tables.filter(|_| same) {
-            // Whoever ends for it has told.
+            // An exclusion is reported through `Admission`.
             let _ = self
                 .heed(to_seen_tables(tables), &format!("manager {manager}"))
                 .await;
         }
     }
 
-    pub(super) async fn heed_greeting(&self, met: &GreetResponse) {
-        self.heed_manager(met.manager, &met.cluster_id, met.tables)
-            .await;
-    }
-
-    /// A node knows this manager as one of that cluster, and the folder is of another. Where that one has no namespace yet, the manager
-    /// founded it because its own folder is gone.
-    pub fn was_of_another_cluster(&self, cluster: ClusterId) {
-        if self
-            .view()
-            .look(|tables| tables.namespaces().next().is_none())
-        {
-            self.identity().admission().was_of(cluster);
-        }
-    }
-
-    /// Asks nodes and managers which tables they have seen, and lets this manager stand for election afterwards. Ends with the group.
-    pub(super) async fn look_around(self) {
-        let asked = join(self.ask_managers(), self.ask_nodes());
-        let _ = timeout(LOOK_AROUND, asked).await;
-        self.stand_unless_set_back().await;
-    }
-
-    async fn ask_managers(&self) {
-        let members = self.membership();
-        let mut others = self.config().initial_managers.clone();
-        let known = members.membership().nodes();
-        others.extend(known.map(|(id, node)| (*id, node.clone())));
-        others.remove(&self.id());
-        // Each answer is heeded there.
-        let asking = others
-            .iter()
-            .map(|(id, node)| self.probe_manager(*id, node, LOOK_AROUND));
-        let _: Vec<ProbeResult> = join_all(asking).await;
-    }
-
-    async fn ask_nodes(&self) {
-        let (cluster, nodes) = self.view().look(|tables| {
+    /// Asks the nodes which tables they have seen.
+    pub(super) async fn query_nodes(&self) {
+        let (cluster, nodes) = self.member.view.look(|tables| {
             let nodes = tables.nodes();
             let nodes = nodes.filter(|node| node.state != NodeState::Removed);
             let mut nodes: Vec<NodeRow> = nodes.cloned().collect();
             nodes.sort_by_key(|node| node.state != NodeState::Up);
-            nodes.truncate(NODES_ASKED);
+            nodes.truncate(NODES_QUERIED_MAX);
             (tables.cluster(), nodes)
         });
         let Some(cluster) = cluster else { return };
@@ -279,19 +237,19 @@ impl Group {
             managers: Some(ManagersVersion::default()),
             ..ControlRequest::default()
         };
-        let asking = nodes
+        let queries = nodes
             .iter()
-            .map(|node| self.ask_node(node, request.clone()));
-        join_all(asking).await;
+            .map(|node| self.query_node(node, request.clone()));
+        join_all(queries).await;
     }
 
-    async fn ask_node(&self, node: &NodeRow, request: ControlRequest) {
+    async fn query_node(&self, node: &NodeRow, request: ControlRequest) {
         let address = node.internal.seen_from("", &node.site);
         let member = MemberId::Node(node.id);
-        let Ok(channel) = self.links().channel(address, Lane::Calls, member) else {
+        let Ok(channel) = self.member.links.channel(address, Lane::Calls, member) else {
             return;
         };
-        // One that is away, or of an earlier version, tells nothing.
+        // A node that is down, or of an earlier version, reports nothing.
         let Ok(answer) = ReplicaClient::new(channel).managers(request).await else {
             return;
         };
@@ -299,25 +257,5 @@ impl Group {
             let who = format!("node {} ({})", node.id, node.name);
             let _ = self.heed(to_seen_tables(tables), &who).await;
         }
-    }
-}
-
-/// Of whom this manager heard last that he has seen other tables than it knows, until it does.
-#[derive(Debug, Default)]
-pub(super) struct Doubts(parking_lot::Mutex<Option<Witness>>);
-
-impl Doubts {
-    fn raise(&self, witness: Witness) {
-        *self.0.lock() = Some(witness);
-    }
-
-    /// This manager's tables are as new by now.
-    fn end(&self, witness: &Witness) {
-        let mut latest = self.0.lock();
-        latest.take_if(|known| known.seen == witness.seen);
-    }
-
-    fn latest(&self) -> Option<Witness> {
-        self.0.lock().clone()
     }
 }

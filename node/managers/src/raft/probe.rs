@@ -1,14 +1,16 @@
-//! Who answers at an address: the question between managers, its answer, and what else it may be that answers there.
+//! Probes an address with the `Greet` call, identifies other kinds of servers that respond there, and answers greetings.
 
-use super::group::Group;
-use super::lives;
+use super::generation;
+use super::member::Member;
 use super::network::Lane;
+use super::outdated::OutdatedCheck;
 use super::state_machine::TablesView;
 use super::types::ManagerNode;
 use openraft::async_runtime::WatchReceiver;
 use std::error::Error;
 use std::fmt;
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::{Code, Response, Status};
@@ -27,39 +29,39 @@ use understudy_proto::v1::{
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::tables::Tables;
 
-/// What answers at an address.
+/// The kind of server that responds at an address.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum ProbeResult {
     Manager(GreetResponse),
-    /// A manager of a version that does not say who it is.
+    /// A manager of a version without the `Greet` call.
     OlderManager,
     ManagersPublicPort,
     DataNode,
     DataNodesPublicPort,
     Agent,
     OtherServer,
-    /// Why there is no answer.
+    /// No server responds, for the given reason.
     Unreachable(String),
 }
 
 impl fmt::Display for ProbeResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            ProbeResult::Manager(met) => return write!(f, "manager {} answers", met.manager),
+            ProbeResult::Manager(greeting) => {
+                return write!(f, "manager {} answers", greeting.manager);
+            }
             ProbeResult::OlderManager => "a manager of an older version answers",
             ProbeResult::ManagersPublicPort => "the public port of a manager answers",
             ProbeResult::DataNode => "the internal port of a data node answers",
             ProbeResult::DataNodesPublicPort => "the public port of a data node answers",
             ProbeResult::Agent => "an agent answers",
-            ProbeResult::OtherServer => {
-                "something answers that is no port of Understudy's for programs"
-            }
+            ProbeResult::OtherServer => "a server that is not an Understudy gRPC port answers",
             ProbeResult::Unreachable(why) => return write!(f, "nobody answers ({why})"),
         })
     }
 }
 
-/// Changes nothing at the other end, whatever that is.
+/// Identifies the server. The probe has no side effects on any kind of server.
 pub(super) async fn probe(
     channel: Channel,
     greet_request: GreetRequest,
@@ -68,7 +70,9 @@ pub(super) async fn probe(
     let mut managers = RaftClient::new(channel.clone());
     match timeout(limit, managers.greet(greet_request)).await {
         Ok(Ok(response)) => ProbeResult::Manager(response.into_inner()),
-        Ok(Err(status)) if status.code() == Code::Unimplemented => other(channel, limit).await,
+        Ok(Err(status)) if status.code() == Code::Unimplemented => {
+            identify_port(channel, limit).await
+        }
         Ok(Err(status)) => match refused_to_connect(&status) {
             true => ProbeResult::Unreachable(cause(&status)),
             false => ProbeResult::OtherServer,
@@ -77,31 +81,31 @@ pub(super) async fn probe(
     }
 }
 
-/// Each port serves something that no other does. Every question is empty, and so refused or only read.
-async fn other(channel: Channel, limit: Duration) -> ProbeResult {
+/// Identifies the port by a service that only this kind of port has. Each request is empty, so it is either rejected or read-only.
+async fn identify_port(channel: Channel, limit: Duration) -> ProbeResult {
     // A refusal for the wrong ids would look as if the port had the service.
     let channel = channel.expecting(ServerId::default());
     let raft = RaftRequest::default();
     let copy = ControlRequest::default();
-    if knows(limit, RaftClient::new(channel.clone()).call(raft)).await {
+    if serves(limit, RaftClient::new(channel.clone()).call(raft)).await {
         ProbeResult::OlderManager
-    } else if knows(limit, ReplicaClient::new(channel.clone()).describe(copy)).await {
+    } else if serves(limit, ReplicaClient::new(channel.clone()).describe(copy)).await {
         ProbeResult::DataNode
-    } else if knows(
+    } else if serves(
         limit,
         ClusterClient::new(channel.clone()).list_managers(ListManagersRequest {}),
     )
     .await
     {
         ProbeResult::ManagersPublicPort
-    } else if knows(
+    } else if serves(
         limit,
         ObjectsClient::new(channel.clone()).read(ReadRequest::default()),
     )
     .await
     {
         ProbeResult::DataNodesPublicPort
-    } else if knows(
+    } else if serves(
         limit,
         AgentClient::new(channel).list(ListProcessesRequest {}),
     )
@@ -113,19 +117,19 @@ async fn other(channel: Channel, limit: Duration) -> ProbeResult {
     }
 }
 
-async fn knows<T>(
+async fn serves<T>(
     limit: Duration,
-    asked: impl Future<Output = Result<Response<T>, Status>>,
+    request: impl Future<Output = Result<Response<T>, Status>>,
 ) -> bool {
-    match timeout(limit, asked).await {
+    match timeout(limit, request).await {
         Ok(Ok(_)) => true,
         Ok(Err(status)) => status.code() != Code::Unimplemented,
-        // What is not served is refused at once.
+        // A missing service would have been rejected at once.
         Err(_) => true,
     }
 }
 
-/// An answer in another language is an answer too.
+/// Returns whether the status stems from an I/O error. A response in another protocol does not count.
 fn refused_to_connect(status: &Status) -> bool {
     let mut error: Option<&dyn Error> = status.source();
     while let Some(inner) = error {
@@ -137,7 +141,7 @@ fn refused_to_connect(status: &Status) -> bool {
     false
 }
 
-/// The innermost reason: the others only say that it failed.
+/// Returns the innermost error, because the outer ones only say that the call failed.
 fn cause(status: &Status) -> String {
     let mut error: Option<&dyn Error> = status.source();
     let mut text = status.message().to_string();
@@ -148,17 +152,15 @@ fn cause(status: &Status) -> String {
     text
 }
 
-impl Group {
-    pub(super) fn greet_request(&self) -> GreetRequest {
-        GreetRequest {
-            cluster_id: self.identity().to_wire().into(),
-            manager: self.id(),
-            folder: self.identity().admission().folder(),
-            tables: from_seen_tables(self.view().look(Tables::version).into()),
-        }
-    }
+/// Both ends of the `Greet` call between the managers of one group.
+#[derive(Clone)]
+pub(super) struct Prober {
+    pub(super) member: Arc<Member>,
+    pub(super) outdated: Arc<OutdatedCheck>,
+}
 
-    /// Asks a manager of the group. Who answers for another one than it should is nobody.
+impl Prober {
+    /// Probes a manager of the group. A response from another manager counts as unreachable.
     pub(super) fn probe_manager(
         &self,
         id: u64,
@@ -167,68 +169,80 @@ impl Group {
     ) -> impl Future<Output = ProbeResult> + Send + use<> {
         let at = node.internal_address.clone();
         let channel = self
-            .links()
+            .member
+            .links
             .channel(&at, Lane::Calls, MemberId::Manager(id));
-        let greet_request = self.greet_request();
-        let group = self.clone();
+        let greet_request = self.member.greet_request();
+        let Prober { member, outdated } = self.clone();
         async move {
             let found = match &channel {
                 Ok(channel) => probe(channel.clone(), greet_request, limit).await,
                 Err(why) => ProbeResult::Unreachable(why.clone()),
             };
-            // Also of another one than the group has there: the managers may have been recovered without this one.
-            if let ProbeResult::Manager(met) = &found {
-                group.heed_greeting(met).await;
+            // A response from another manager is checked too, because the group may have been recovered without this one.
+            if let ProbeResult::Manager(greeting) = &found {
+                outdated
+                    .on_manager_tables(greeting.manager, &greeting.cluster_id, greeting.tables)
+                    .await;
                 // Before the cluster is founded, only the greeting reveals a manager of another Raft group.
-                if let (Ok(channel), Err(_)) = (&channel, group.identity().check(&met.cluster_id)) {
+                if let (Ok(channel), Err(_)) =
+                    (&channel, member.identity.check(&greeting.cluster_id))
+                {
                     channel.reconnect();
                 }
             }
             match found {
-                ProbeResult::Manager(met) if met.manager != id => {
-                    ProbeResult::Unreachable(format!("at {at} manager {} answers", met.manager))
+                ProbeResult::Manager(greeting) if greeting.manager != id => {
+                    ProbeResult::Unreachable(format!(
+                        "at {at} manager {} answers",
+                        greeting.manager
+                    ))
                 }
                 found => found,
             }
         }
     }
 
-    /// The answer to another manager.
-    pub(super) fn on_greet(&self, asked: &GreetRequest) -> GreetResponse {
-        let admission = self.identity().admission();
-        admission.on_greeted_by(asked.manager, &asked.folder);
-        let (members, applied) = self.view().members();
+    /// Responds to another manager's greeting.
+    pub(super) fn on_greet(&self, request: &GreetRequest) -> GreetResponse {
+        let admission = self.member.admission();
+        admission.on_greeted_by(request.manager, &request.folder);
+        let (members, applied) = self.member.view.members();
         let managers = members.membership().nodes();
         let managers: Vec<String> = managers
             .map(|(id, node)| format!("{id} at {}", node.internal_address))
             .collect();
-        let same_group = self.identity().check(&asked.cluster_id).is_ok();
+        let same_group = self.member.identity.check(&request.cluster_id).is_ok();
         let caller = match same_group {
-            true => standing_of_caller(self.view(), asked, &admission.folder_of(asked.manager)),
+            true => caller_status(
+                &self.member.view,
+                request,
+                &admission.bound_dir_id(request.manager),
+            ),
             false => Standing::Unspecified,
         };
         GreetResponse {
-            manager: self.id(),
-            folder: admission.folder(),
-            cluster_id: self.identity().to_wire().into(),
-            last_index: self.raft().metrics().borrow_watched().last_log_index,
+            manager: self.member.id(),
+            folder: admission.dir_id(),
+            cluster_id: self.member.identity.to_wire().into(),
+            last_index: self.member.raft.metrics().borrow_watched().last_log_index,
             caller: caller.into(),
             applied,
             managers: managers.join(", "),
             feature_level: FeatureLevel::KNOWN.0,
-            tables: from_seen_tables(self.view().look(Tables::version).into()),
+            tables: from_seen_tables(self.member.view.look(Tables::version).into()),
         }
     }
 }
 
-/// `bound`: the folder with which the tables know the caller's id; of one that was removed they know none.
-fn standing_of_caller(view: &TablesView, asked: &GreetRequest, bound: &str) -> Standing {
+/// `bound` is the directory id that the tables bind to the caller. A removed manager has none.
+fn caller_status(view: &TablesView, request: &GreetRequest, bound: &str) -> Standing {
     let (members, _) = view.members();
-    if !bound.is_empty() && !lives::of_one_folder(bound, &asked.folder) {
+    if !bound.is_empty() && !generation::is_same_dir(bound, &request.folder) {
         Standing::OtherFolder
-    } else if members.membership().get_node(&asked.manager).is_some() {
+    } else if members.membership().get_node(&request.manager).is_some() {
         Standing::Member
-    } else if bound.is_empty() && view.ever().contains(&asked.manager) {
+    } else if bound.is_empty() && view.ever().contains(&request.manager) {
         Standing::Removed
     } else {
         Standing::Unspecified

@@ -1,14 +1,15 @@
-//! A manager's folder after the majority was lost: what it holds, and the contents with which one manager begins a new group.
+//! Reads a manager's data directory after the loss of the majority, and writes the directory with which one manager starts a new group.
 //!
-//! The tables are those of the last entry that this manager knew to be committed. Later entries may be a deposed leader's, whose revisions
-//! and ids the next one gave to other changes. To leave them out is to have a folder that is a moment older, as any follower's may be:
-//! what the nodes followed makes up for it. Only the managers that they name count, since these may run, and their ids are spent.
+//! The recovered tables are those of the last entry that the manager knew to be committed. Later entries may be from a deposed leader,
+//! whose revisions and ids the next leader gave to other changes. Leaving them out is like using a slightly older directory, as any
+//! follower may have, and the nodes' state makes up for it. Only the managers that these entries name are kept, because they may be running
+//! and their ids are used up.
 //!
-//! The new group has an id of its own, so that no manager of the old one is heard, and a term above every old one, so that nodes take the
-//! word of its leader.
+//! The new group has its own id, so that it rejects managers of the old group. Its term is above every old term, so that nodes accept its
+//! leader.
 
 use super::codec;
-use super::folder::{self, Opened};
+use super::data_dir::{self, Opened};
 use super::identity::{Identity, cluster_of};
 use super::log::Log;
 use super::probe::{ProbeResult, probe};
@@ -31,67 +32,68 @@ use understudy_proto::v1::{GreetRequest, RaftRequest};
 use understudy_protocol::tables::Tables;
 use understudy_protocol::tables::recovery::Terms;
 
-/// Elections that the lost managers may have held beyond what this one saw.
+/// An upper bound for the elections that the lost managers held without this one.
 const TERMS: u64 = 1_000_000;
-/// Entries that are read at once.
+/// The number of entries in one read.
 const ENTRIES: u64 = 64;
-/// For a manager that is asked whether it runs.
-const LIMIT: Duration = Duration::from_secs(1);
+/// The timeout for probing whether a manager runs.
+const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What one manager had.
+/// The state in the data directory of one lost manager.
 #[derive(Clone, Debug)]
 pub struct LostManager {
     pub id: u64,
     pub tables: Tables,
-    /// Entries at the end of its log that are not in the tables, because it did not know them to be committed.
+    /// The number of entries at the end of the log that are left out of the tables, because they were not known to be committed.
     pub uncommitted: u64,
-    /// The managers as it knew them, itself included.
+    /// The last known membership, including this manager.
     pub managers: BTreeMap<u64, ManagerNode>,
     /// Every manager that was ever in the group.
     pub ever: BTreeSet<u64>,
     applied: LogId,
     term: u64,
     wire: Vec<u8>,
-    /// The id of the folder.
+    /// The directory id.
     folder: String,
 }
 
 impl LostManager {
-    /// Reads the folder of manager `id`, which no process uses.
+    /// Reads the data directory of manager `id`. No process may be using it.
     pub async fn read(folder: &Path, id: u64) -> io::Result<LostManager> {
         let Opened {
             log,
             log_closed: closed,
             snapshots,
             ..
-        } = folder::open(folder)?;
+        } = data_dir::open(folder)?;
         let read = read(log, snapshots, id).await;
-        // The next who opens the folder has to find it free.
+        // The directory must be unlocked for the next user.
         let _ = closed.await;
         read
     }
 
-    /// Managers of the cluster that run: they are not lost. Also under the id of this one, whose folder then is a copy.
-    /// `heard`: those that others know, by id and internal address; an old folder may know none of today's.
+    /// Returns the managers of the cluster that are running, and so are not lost. One may have this manager's id, if the directory is a
+    /// copy. `reported` adds managers that others know, by id and internal address, because an old directory may know none of the current
+    /// ones.
     pub async fn that_run(
         &self,
-        heard: BTreeSet<(u64, String)>,
+        reported: BTreeSet<(u64, String)>,
         connector: &Connector,
     ) -> Vec<(u64, String)> {
         let known = self.managers.iter();
         let known = known.map(|(id, node)| (*id, node.internal_address.clone()));
-        let all: BTreeSet<(u64, String)> = known.chain(heard).collect();
-        let asked = all.into_iter().map(|(id, address)| async move {
+        let all: BTreeSet<(u64, String)> = known.chain(reported).collect();
+        let probes = all.into_iter().map(|(id, address)| async move {
             let runs = self.runs(id, &address, connector).await;
             runs.then_some((id, address))
         });
-        let asked = futures::future::join_all(asked).await;
-        asked.into_iter().flatten().collect()
+        let probes = futures::future::join_all(probes).await;
+        probes.into_iter().flatten().collect()
     }
 
     async fn runs(&self, id: u64, address: &str, connector: &Connector) -> bool {
         let Ok(channel) =
-            connector.checked_channel(address, |endpoint| endpoint.connect_timeout(LIMIT))
+            connector.checked_channel(address, |endpoint| endpoint.connect_timeout(TIMEOUT))
         else {
             return false;
         };
@@ -101,18 +103,19 @@ impl LostManager {
             folder: self.folder.clone(),
             tables: None,
         };
-        match probe(channel.clone(), greet_request, LIMIT).await {
-            // Of whatever group: one that was begun anew is of the same cluster. One with an empty folder is of none.
-            ProbeResult::Manager(met) => {
-                let cluster = cluster_of(&met.cluster_id);
-                met.manager == id && cluster.is_some() && cluster == self.tables.cluster()
+        match probe(channel.clone(), greet_request, TIMEOUT).await {
+            // The group id is ignored, because a recovered group is in the same cluster. A manager with an empty directory is in no
+            // cluster.
+            ProbeResult::Manager(greeting) => {
+                let cluster = cluster_of(&greeting.cluster_id);
+                greeting.manager == id && cluster.is_some() && cluster == self.tables.cluster()
             }
             ProbeResult::OlderManager => self.older_runs(id, channel).await,
             _ => false,
         }
     }
 
-    /// A call of no kind: whoever is that manager refuses the kind, everybody else the call.
+    /// Sends a Raft call without a kind. The intended manager rejects the kind, and any other server rejects the call itself.
     async fn older_runs(&self, id: u64, channel: Channel) -> bool {
         let request = RaftRequest {
             cluster_id: self.wire.clone().into(),
@@ -120,7 +123,7 @@ impl LostManager {
             ..RaftRequest::default()
         };
         let mut client = RaftClient::new(channel);
-        let answer = tokio::time::timeout(LIMIT, client.call(request)).await;
+        let answer = tokio::time::timeout(TIMEOUT, client.call(request)).await;
         let Ok(Err(status)) = answer else {
             return false;
         };
@@ -128,16 +131,16 @@ impl LostManager {
         failure.is_some_and(|failure| failure.reason == Reason::FieldInvalid)
     }
 
-    /// Writes the contents of a folder with which manager `id` alone is the group.
+    /// Writes a data directory in which manager `id` is the only member of the group.
     pub async fn write_new(
         &self,
-        place: &Path,
+        dir: &Path,
         id: u64,
         node: &ManagerNode,
         tables: &Tables,
     ) -> io::Result<()> {
-        // The managers may have been recovered before, and this folder is older than that. Nodes that run have heard of those leaders. The
-        // number of a recovery is a time in milliseconds, and nobody elects a leader in each.
+        // This directory may predate an earlier recovery, whose leaders the running nodes have seen. The number of a recovery is a time in
+        // milliseconds, and no group holds an election every millisecond.
         let term = self.term.max(tables.version().recovery) + TERMS;
         let leader = LeaderIdOf::<TypeConfig>::new(term, id);
         let last = LogId::new(leader.to_committed(), self.applied.index);
@@ -156,9 +159,9 @@ impl LostManager {
             terms: Terms::default(),
         };
         let bytes = snapshot::encode(&header, tables)?;
-        Snapshots::open(&place.join("snapshot"))?.save(&meta, &bytes)?;
+        Snapshots::open(&dir.join("snapshot"))?.save(&meta, &bytes)?;
 
-        let (mut log, closed) = Log::open(&place.join("raft"))?;
+        let (mut log, closed) = Log::open(&dir.join("raft"))?;
         log.purge(last).await?;
         log.save_committed(Some(last)).await?;
         log.save_vote(&VoteOf::<TypeConfig>::from_leader_id(leader, false))
@@ -174,7 +177,7 @@ impl LostManager {
 
 async fn read(mut log: Log, snapshots: Snapshots, id: u64) -> io::Result<LostManager> {
     let identity = Identity::open(log.clone(), id, &BTreeMap::new())?;
-    let (wire, of_folder) = (identity.to_wire(), identity.admission().folder());
+    let (wire, of_folder) = (identity.to_wire(), identity.admission().dir_id());
     identity.close();
     drop(identity);
     let vote = log.read_vote().await?;
@@ -200,14 +203,14 @@ async fn read(mut log: Log, snapshots: Snapshots, id: u64) -> io::Result<LostMan
         managers: nodes.map(|(id, node)| (*id, node.clone())).collect(),
         ever: view.ever(),
         applied,
-        // No entry is of a later term than the vote, where that is not lost.
+        // No entry has a later term than the vote, unless the vote was lost.
         term: vote.map_or(applied.leader_id.term, |vote| vote.leader_id().term()),
         wire,
         folder: of_folder,
     })
 }
 
-/// Applies what the log has before the index `end`.
+/// Applies the log entries before the index `end`.
 async fn apply_before(end: u64, log: &mut Log, machine: &mut StateMachine) -> io::Result<()> {
     loop {
         let (applied, _) = machine.applied_state().await?;

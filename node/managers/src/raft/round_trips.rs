@@ -1,70 +1,115 @@
-//! How long a call to each other manager and back takes, and whether Raft's settings fit that.
+//! Measures the round trip to each other manager, and checks that Raft's timing fits it.
 //!
-//! The leader's heartbeats measure it. A leader whose lease is shorter than two round trips to a majority loses it again and
-//! again, and then grants nothing to the nodes though everybody follows it: that is said in the log, once for each change, with
-//! the settings that fit.
+//! The leader's heartbeats supply the samples. A leader whose lease is shorter than two round trips to a majority keeps losing the lease,
+//! and then grants nothing to the nodes although all managers follow it. That condition is logged once for each change, with the settings
+//! that would fit.
 
-use super::group::Group;
-use super::leader_call::Distance;
 use super::settings::RaftSettings;
 use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::gauge::ConstGauge;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The shortest of so many counts: a busy process answers late, which is no distance.
-const COUNTED: usize = 16;
-/// With fewer nothing is told: the first call makes the connection, too.
-const COUNTED_LEAST: usize = 4;
-/// What was measured longer ago is of a manager that does not answer any more, or of an earlier leadership.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(10);
-/// How often it is compared with the settings.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// The round trip is the minimum of this many samples, because a busy process responds late regardless of distance.
+const SAMPLES: usize = 16;
+/// The minimum number of samples. The first call includes connecting.
+const SAMPLES_MIN: usize = 4;
+/// Older samples are from a manager that has stopped responding, or from an earlier leadership.
+const SAMPLE_AGE_MAX: Duration = Duration::from_secs(10);
+/// The interval at which round trips are compared with the settings.
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// By manager; clones share it.
+/// The network distance between the leader and another manager.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Distance {
+    /// The round trip, in microseconds.
+    pub round_trip_us: u64,
+    /// The settings to change if the round trip is too long for Raft's timing, or empty.
+    pub advice: String,
+}
+
+/// The recent round trips by manager id. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct RoundTrips(Arc<Mutex<BTreeMap<u64, Measured>>>);
 
 #[derive(Debug)]
 struct Measured {
-    lengths: VecDeque<Duration>,
+    samples: VecDeque<Duration>,
     at: Instant,
 }
 
 impl RoundTrips {
-    pub(super) fn measured(&self, manager: u64, length: Duration) {
+    pub(super) fn measured(&self, manager: u64, rtt: Duration) {
         let mut all = self.0.lock();
-        let of = all.entry(manager).or_insert_with(|| Measured {
-            lengths: VecDeque::new(),
+        let peer = all.entry(manager).or_insert_with(|| Measured {
+            samples: VecDeque::new(),
             at: Instant::now(),
         });
-        if of.at.elapsed() > FORGOTTEN_AFTER {
-            of.lengths.clear();
+        if peer.at.elapsed() > SAMPLE_AGE_MAX {
+            peer.samples.clear();
         }
-        of.lengths.truncate(COUNTED - 1);
-        of.lengths.push_front(length);
-        of.at = Instant::now();
+        peer.samples.truncate(SAMPLES - 1);
+        peer.samples.push_front(rtt);
+        peer.at = Instant::now();
     }
 
-    /// Those that answered lately.
+    /// Returns the round trips of the managers that responded recently.
     pub fn known(&self) -> BTreeMap<u64, Duration> {
         let all = self.0.lock();
-        let lately = all.iter().filter(|(_, of)| {
-            of.at.elapsed() <= FORGOTTEN_AFTER && of.lengths.len() >= COUNTED_LEAST
+        let lately = all.iter().filter(|(_, peer)| {
+            peer.at.elapsed() <= SAMPLE_AGE_MAX && peer.samples.len() >= SAMPLES_MIN
         });
         lately
-            .filter_map(|(manager, of)| Some((*manager, *of.lengths.iter().min()?)))
+            .filter_map(|(manager, peer)| Some((*manager, *peer.samples.iter().min()?)))
             .collect()
+    }
+
+    /// Returns the distances of this leader's followers.
+    pub(super) fn distances(&self, settings: &RaftSettings) -> BTreeMap<u64, Distance> {
+        let known = self.known().into_iter();
+        let distance = |rtt: Duration| Distance {
+            round_trip_us: rtt.as_micros() as u64,
+            advice: advice(settings, rtt).unwrap_or_default(),
+        };
+        known
+            .map(|(manager, rtt)| (manager, distance(rtt)))
+            .collect()
+    }
+
+    /// Logs when the settings cease or begin to fit. `warned` has the timeout that was last advised for each manager.
+    pub(super) fn compare(&self, settings: &RaftSettings, warned: &mut BTreeMap<u64, Duration>) {
+        for (manager, rtt) in self.known() {
+            let before = warned.get(&manager).copied();
+            match settings.fitting(rtt) {
+                // The warning is repeated only if the advised timeout has become too short too.
+                Some(fitting) if before.is_none_or(|b| b < settings.min_timeout(rtt)) => {
+                    let why = advice(settings, rtt).unwrap_or_default();
+                    tracing::warn!(manager, "raft: another manager is far away: {why}");
+                    warned.insert(manager, fitting.election_timeout_max);
+                }
+                // The margin keeps a round trip that jitters around the bound from being logged repeatedly.
+                None if before.is_some() && settings.fitting(rtt.mul_f32(1.2)).is_none() => {
+                    tracing::info!(
+                        manager,
+                        "raft: the settings fit the round trip to the manager again"
+                    );
+                    warned.remove(&manager);
+                }
+                _ => {}
+            }
+        }
     }
 }
 
-/// Read when somebody asks.
+/// Reads the values at each scrape.
 impl Collector for RoundTrips {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let known = self.known();
@@ -77,18 +122,18 @@ impl Collector for RoundTrips {
             None,
             MetricType::Gauge,
         )?;
-        for (manager, length) in known {
+        for (manager, rtt) in known {
             let labels = [("manager", manager.to_string())];
-            ConstGauge::new(length.as_secs_f64()).encode(family.encode_family(&labels)?)?;
+            ConstGauge::new(rtt.as_secs_f64()).encode(family.encode_family(&labels)?)?;
         }
         Ok(())
     }
 }
 
-/// What is wrong with the settings for a manager so far away, and what to set. `None`: they fit.
+/// Returns the settings to change for this round trip, or `None` if the current ones fit.
 fn advice(settings: &RaftSettings, round_trip: Duration) -> Option<String> {
     let fitting = settings.fitting(round_trip)?;
-    let ms = |length: Duration| length.as_millis();
+    let ms = |rtt: Duration| rtt.as_millis();
     Some(format!(
         "a round trip of {} ms is too long for raft.election_timeout_max_ms = {}; set at each manager \
          raft.election_timeout_min_ms = {}, raft.election_timeout_max_ms = {} and founding.lease_ms = {} or more, and restart \
@@ -97,70 +142,8 @@ fn advice(settings: &RaftSettings, round_trip: Duration) -> Option<String> {
         ms(settings.election_timeout_max),
         ms(fitting.election_timeout_min),
         ms(fitting.election_timeout_max),
-        ms(fitting.least_lease()),
+        ms(fitting.min_lease()),
     ))
-}
-
-impl Group {
-    /// What this manager measured while it leads; empty when it does not.
-    pub fn round_trips(&self) -> RoundTrips {
-        self.links().round_trips().clone()
-    }
-
-    /// Of the managers that this one leads.
-    pub(super) fn distances(&self) -> BTreeMap<u64, Distance> {
-        let known = self.links().round_trips().known().into_iter();
-        let distance = |length: Duration| Distance {
-            round_trip_us: length.as_micros() as u64,
-            advice: advice(&self.config().raft, length).unwrap_or_default(),
-        };
-        known
-            .map(|(manager, length)| (manager, distance(length)))
-            .collect()
-    }
-
-    /// Compares what is measured with the settings until the group stops, and says when it begins or ceases to fit.
-    pub(super) async fn watch_round_trips(self) {
-        let mut told = BTreeMap::new();
-        let failed = self.failed();
-        tokio::pin!(failed);
-        loop {
-            tokio::select! {
-                _ = &mut failed => return,
-                () = tokio::time::sleep(LOOK_EVERY) => {}
-            }
-            if self.leader().here {
-                self.compare(&mut told);
-            } else {
-                told.clear();
-            }
-        }
-    }
-
-    /// `told`: of which managers, with what to set for them.
-    fn compare(&self, told: &mut BTreeMap<u64, Duration>) {
-        let settings = &self.config().raft;
-        for (manager, length) in self.links().round_trips().known() {
-            let before = told.get(&manager).copied();
-            match settings.fitting(length) {
-                // Told again only when what was advised is too short by now.
-                Some(fitting) if before.is_none_or(|b| b < settings.least_timeout(length)) => {
-                    let why = advice(settings, length).unwrap_or_default();
-                    tracing::warn!(manager, "another manager is far away: {why}");
-                    told.insert(manager, fitting.election_timeout_max);
-                }
-                // Well inside of the bound, so that a length that trembles about it is not told again and again.
-                None if before.is_some() && settings.fitting(length.mul_f32(1.2)).is_none() => {
-                    tracing::info!(
-                        manager,
-                        "Raft's settings fit the distance of that manager again"
-                    );
-                    told.remove(&manager);
-                }
-                _ => {}
-            }
-        }
-    }
 }
 
 #[cfg(test)]
@@ -168,23 +151,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_shortest_of_the_last_counts_until_it_is_old() {
+    fn the_round_trip_is_the_minimum_of_recent_samples() {
         let ms = Duration::from_millis;
         let trips = RoundTrips::default();
-        for length in [90, 7, 80] {
-            trips.measured(2, ms(length));
+        for rtt in [90, 7, 80] {
+            trips.measured(2, ms(rtt));
         }
         assert_eq!(trips.known(), BTreeMap::new(), "too few");
         trips.measured(2, ms(8));
         assert_eq!(trips.known(), BTreeMap::from([(2, ms(7))]));
-        for _ in 0..COUNTED {
+        for _ in 0..SAMPLES {
             trips.measured(2, ms(60));
         }
         assert_eq!(trips.known(), BTreeMap::from([(2, ms(60))]));
-        let long_ago = Instant::now().checked_sub(2 * FORGOTTEN_AFTER);
+        let long_ago = Instant::now().checked_sub(2 * SAMPLE_AGE_MAX);
         trips.0.lock().get_mut(&2).unwrap().at = long_ago.unwrap();
         assert_eq!(trips.known(), BTreeMap::new());
-        for _ in 0..COUNTED_LEAST {
+        for _ in 0..SAMPLES_MIN {
             trips.measured(2, ms(200));
         }
         assert_eq!(

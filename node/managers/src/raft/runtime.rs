@@ -1,8 +1,8 @@
-//! Tokio as openraft uses it, but for one thing: a call to another manager that has a limit of its own is not cut off earlier.
+//! openraft's Tokio runtime, with one difference: openraft's timeout does not apply to a call that has its own.
 //!
-//! openraft gives up a heartbeat after one heartbeat interval and a vote after the shortest election timeout. Managers whose round
-//! trip is longer would then never hear an answer: a leader would lose its lease though all followers follow it. How long a call
-//! may take is known where it is made (`network`).
+//! openraft abandons a heartbeat after one heartbeat interval, and a vote after the minimum election timeout. Managers with a longer round
+//! trip would never get a response, and a leader would lose its lease although all followers follow it. `network` knows how long each call
+//! may take.
 
 use openraft::async_runtime::AsyncRuntime;
 use openraft::{OptionalSend, TokioRuntime};
@@ -14,24 +14,24 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 thread_local! {
-    /// Set while a call that has its own limit is waited for, read by the limit around it in the same poll.
-    static HAS_OWN_LIMIT: Cell<bool> = const { Cell::new(false) };
+    /// Set when a call with its own timeout returns `Pending`, and read by the enclosing timeout in the same poll.
+    static HAS_OWN_TIMEOUT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Waits for a call that certainly ends: no limit that openraft put around it ends it before.
-pub(super) async fn with_own_limit<T>(call: impl Future<Output = T>) -> T {
+/// Awaits a call that is certain to end, and disables the innermost openraft timeout around it.
+pub(super) async fn with_own_timeout<T>(call: impl Future<Output = T>) -> T {
     let mut call = pin!(call);
     poll_fn(|context| {
         let polled = call.as_mut().poll(context);
         if polled.is_pending() {
-            HAS_OWN_LIMIT.set(true);
+            HAS_OWN_TIMEOUT.set(true);
         }
         polled
     })
     .await
 }
 
-/// What openraft runs on.
+/// The runtime of openraft.
 pub(crate) struct Runtime(TokioRuntime);
 
 impl fmt::Debug for Runtime {
@@ -40,28 +40,28 @@ impl fmt::Debug for Runtime {
     }
 }
 
-/// A future with a limit, which falls away when the future says that it has its own.
-pub(crate) struct Limited<F> {
+/// A future with a timeout, which is disabled when the future signals that it has its own.
+pub(crate) struct Timeout<F> {
     future: Pin<Box<F>>,
     limit: Option<Pin<Box<tokio::time::Sleep>>>,
 }
 
-impl<F> Limited<F> {
-    fn new(future: F, limit: tokio::time::Sleep) -> Limited<F> {
-        Limited {
+impl<F> Timeout<F> {
+    fn new(future: F, limit: tokio::time::Sleep) -> Timeout<F> {
+        Timeout {
             future: Box::pin(future),
             limit: Some(Box::pin(limit)),
         }
     }
 }
 
-impl<F: Future> Future for Limited<F> {
+impl<F: Future> Future for Timeout<F> {
     type Output = Result<F::Output, Elapsed>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let around = HAS_OWN_LIMIT.replace(false);
+        let around = HAS_OWN_TIMEOUT.replace(false);
         let polled = self.future.as_mut().poll(context);
-        if HAS_OWN_LIMIT.replace(around) {
+        if HAS_OWN_TIMEOUT.replace(around) {
             self.limit = None;
         }
         match (polled, &mut self.limit) {
@@ -72,7 +72,7 @@ impl<F: Future> Future for Limited<F> {
     }
 }
 
-/// The limit came first.
+/// The error of an expired timeout.
 #[derive(Debug)]
 pub(crate) struct Elapsed;
 
@@ -88,7 +88,7 @@ impl AsyncRuntime for Runtime {
     type Sleep = tokio::time::Sleep;
     type Instant = <TokioRuntime as AsyncRuntime>::Instant;
     type TimeoutError = Elapsed;
-    type Timeout<R, T: Future<Output = R> + OptionalSend> = Limited<T>;
+    type Timeout<R, T: Future<Output = R> + OptionalSend> = Timeout<T>;
     type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
     type Watch = <TokioRuntime as AsyncRuntime>::Watch;
@@ -115,14 +115,14 @@ impl AsyncRuntime for Runtime {
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        Limited::new(future, Self::sleep(duration))
+        Timeout::new(future, Self::sleep(duration))
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(
         deadline: Self::Instant,
         future: F,
     ) -> Self::Timeout<R, F> {
-        Limited::new(future, Self::sleep_until(deadline))
+        Timeout::new(future, Self::sleep_until(deadline))
     }
 
     fn is_panic(join_error: &Self::JoinError) -> bool {
@@ -150,20 +150,20 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_call_with_its_own_limit_is_not_cut_off_and_everything_else_is() {
+    async fn a_call_with_its_own_timeout_disables_that_of_openraft() {
         let long = || tokio::time::sleep(Duration::from_millis(300));
         let short = Duration::from_millis(10);
         assert!(Runtime::timeout(short, long()).await.is_err());
         assert!(
-            Runtime::timeout(short, with_own_limit(long()))
+            Runtime::timeout(short, with_own_timeout(long()))
                 .await
                 .is_ok()
         );
-        // One that is inside of another: what is around it waits for as long.
-        let inner = Runtime::timeout(short, with_own_limit(long()));
+        // The outer of two nested timeouts still applies.
+        let inner = Runtime::timeout(short, with_own_timeout(long()));
         assert!(
             Runtime::timeout(short, inner).await.is_err(),
-            "only the nearest limit falls away"
+            "only the innermost timeout is disabled"
         );
     }
 }

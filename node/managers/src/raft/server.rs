@@ -1,19 +1,20 @@
-//! The `Raft` service: what other managers call here.
+//! The server side of the `Raft` service: calls from other managers.
 //!
-//! Every call is checked to be of this cluster and for this manager before openraft sees it. Work goes on in a task of
-//! its own: a caller that gives up does not undo what is half done.
+//! Before openraft sees a call, the call is checked to be from this cluster and for this manager. The work runs in its own task, so that a
+//! caller's timeout cannot cancel it halfway.
 
-use super::admission::Folders;
+use super::admission::DirIds;
 use super::codec;
-use super::group::{Group, not_leader};
-use super::leader_call::LeaderCall;
+use super::group::Group;
+use super::leader_call::{LeaderRequest, ManagerChange, Timed};
+use super::member::not_leader;
 use super::network::SnapshotHeader;
 use super::snapshot;
 use super::types::Snapshot;
 use bytes::{Bytes, BytesMut};
 use openraft::raft::AppendEntriesResponse;
 use serde::Serialize;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 use understudy_proto::failure::{Failure, Reason};
@@ -21,22 +22,12 @@ use understudy_proto::v1::raft_request::Kind;
 use understudy_proto::v1::raft_server::Raft as RaftService;
 use understudy_proto::v1::{
     ForwardRequest, ForwardResponse, GreetRequest, GreetResponse, RaftRequest, RaftResponse,
-    SnapshotChunk,
+    SnapshotChunk, forward_request,
 };
+use understudy_protocol::tables::Envelope;
 
-/// Largest snapshot that is taken; beyond it the sender is refused.
+/// The maximum size of a received snapshot.
 const SNAPSHOT_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
-
-/// Calls that arrived, for metrics and for the tests that watch that none is forgotten.
-#[derive(Debug, Default)]
-pub struct CallCounts {
-    pub append: AtomicU64,
-    pub vote: AtomicU64,
-    pub pre_vote: AtomicU64,
-    pub transfer_leader: AtomicU64,
-    pub snapshot: AtomicU64,
-    pub forward: AtomicU64,
-}
 
 /// The service on the internal port.
 #[derive(Clone, Debug)]
@@ -54,14 +45,14 @@ impl RaftServer {
 impl RaftService for RaftServer {
     async fn call(&self, request: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {
         let request = request.into_inner();
-        let folders = Folders {
+        let folders = DirIds {
             from: &request.from_folder,
             target: &request.target_folder,
         };
-        let identity = self.group.identity();
+        let identity = &self.group.identity;
         identity.admit(&request.cluster_id, request.target, folders)?;
         let group = self.group.clone();
-        let payload = apart(async move { dispatch(&group, request).await }).await??;
+        let payload = detached(async move { dispatch(&group, request).await }).await??;
         Ok(Response::new(RaftResponse { payload }))
     }
 
@@ -76,24 +67,24 @@ impl RaftService for RaftServer {
             .ok_or_else(|| bad("header", "the header is missing"))?;
         let header: SnapshotHeader =
             codec::decode(&first.header).map_err(|error| bad("header", &error.to_string()))?;
-        let folders = Folders {
+        let folders = DirIds {
             from: &first.from_folder,
             target: &first.target_folder,
         };
         self.group
-            .identity()
+            .identity
             .admit(&first.cluster_id, header.target, folders)?;
         self.group.calls().snapshot.fetch_add(1, Ordering::Relaxed);
         let snapshot = collect(&mut chunks, header.bytes).await?;
         let meta = snapshot::decode_header(&snapshot)
             .map_err(|error| bad("data", &error.to_string()))?
             .meta;
-        let raft = self.group.raft().clone();
+        let raft = self.group.raft.clone();
         let install = async move {
             raft.install_full_snapshot(header.vote, Snapshot { meta, snapshot })
                 .await
         };
-        let answer = apart(install).await?.map_err(|error| stopped(&error))?;
+        let answer = detached(install).await?.map_err(|error| stopped(&error))?;
         Ok(Response::new(RaftResponse {
             payload: encode(&answer)?,
         }))
@@ -104,15 +95,15 @@ impl RaftService for RaftServer {
         request: Request<ForwardRequest>,
     ) -> Result<Response<ForwardResponse>, Status> {
         let request = request.into_inner();
-        // Called as the leader of a group that it is not in, it leads nothing there: the caller looks for the leader again.
-        let checked = self.group.identity().check(&request.cluster_id);
+        // A manager that is not in the caller's group is not its leader, so the caller should look for the leader again.
+        let checked = self.group.identity.check(&request.cluster_id);
         checked.map_err(|failure| match failure.reason {
             Reason::NotAllowed => not_leader(&failure.message),
             _ => failure,
         })?;
         self.group.calls().forward.fetch_add(1, Ordering::Relaxed);
         let group = self.group.clone();
-        let payload = apart(async move { LeaderCall::answer(&group, request).await }).await??;
+        let payload = detached(async move { on_forward(&group, request).await }).await??;
         Ok(Response::new(ForwardResponse { payload }))
     }
 
@@ -120,39 +111,40 @@ impl RaftService for RaftServer {
         &self,
         request: Request<GreetRequest>,
     ) -> Result<Response<GreetResponse>, Status> {
-        let asked = request.into_inner();
-        let heeding = self
-            .group
-            .heed_manager(asked.manager, &asked.cluster_id, asked.tables);
-        heeding.await;
-        Ok(Response::new(self.group.on_greet(&asked)))
+        let request = request.into_inner();
+        let outdated = &self.group.outdated;
+        let check =
+            outdated.on_manager_tables(request.manager, &request.cluster_id, request.tables);
+        check.await;
+        Ok(Response::new(self.group.prober.on_greet(&request)))
     }
 }
 
 pub(super) async fn dispatch(group: &Group, request: RaftRequest) -> Result<Bytes, Status> {
-    let (raft, calls, payload) = (group.raft(), group.calls(), &request.payload);
-    // Whoever leads offers that to the others when it ends, and they may have ended just before. openraft would tell it as an error.
+    let (raft, calls, payload) = (&group.raft, group.calls(), &request.payload);
+    // A stopping leader offers leadership to managers that may have just stopped too. openraft would log such a call as an error.
     group.check_running()?;
-    let admission = group.identity().admission();
-    let is_for_one_that_sits_out = match request.kind() {
+    let admission = group.admission();
+    let allowed_if_rolled_back = match request.kind() {
         Kind::Append => true,
-        Kind::Vote | Kind::PreVote => request.target_folder == admission.folder(),
+        Kind::Vote | Kind::PreVote => request.target_folder == admission.dir_id(),
         Kind::TransferLeader | Kind::Unspecified => false,
     };
-    if !is_for_one_that_sits_out && admission.sits_out() {
-        return Err(admission.not_taken_in().into());
+    if !allowed_if_rolled_back && admission.is_rolled_back() {
+        return Err(admission.not_readmitted().into());
     }
     match request.kind() {
         Kind::Append => {
             calls.append.fetch_add(1, Ordering::Relaxed);
             let arrived = Instant::now();
             let entries = decode(payload)?;
-            group.check_remembers(&entries)?;
+            group.outdated.check_leader_log(&entries)?;
             let answer = raft.append_entries(entries).await;
             let answer = answer.map_err(|e| stopped(&e))?;
-            // One that was overtaken, and cannot hear it, must not pass for the leader: nobody would miss the real one.
+            // A deposed leader that does not receive the responses must not count as the leader, or the lack of a real one would go
+            // unnoticed.
             if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
-                admission.leader_called(arrived);
+                admission.on_leader_call(arrived);
             }
             encode(&answer)
         }
@@ -182,11 +174,37 @@ pub(super) async fn dispatch(group: &Group, request: RaftRequest) -> Result<Byte
     }
 }
 
+/// Handles a request that another manager forwarded to this one as the leader.
+async fn on_forward(group: &Group, request: ForwardRequest) -> Result<Bytes, Status> {
+    let payload = &request.payload;
+    match request.kind() {
+        forward_request::Kind::Command => {
+            let call: Timed<Envelope> = decode(payload)?;
+            let timeout = call.timeout();
+            encode(&group.leadership.propose(call.request, timeout).await?)
+        }
+        forward_request::Kind::ReadIndex => {
+            let call: Timed<()> = decode(payload)?;
+            encode(&group.read_index_here(call.timeout()).await?)
+        }
+        forward_request::Kind::Membership => {
+            let call: Timed<ManagerChange> = decode(payload)?;
+            let timeout = call.timeout();
+            encode(&group.changes.run(call.request, timeout).await?)
+        }
+        forward_request::Kind::Duty => {
+            let call: Timed<LeaderRequest> = decode(payload)?;
+            encode(&group.answer_as_leader(call.request).await?)
+        }
+        forward_request::Kind::Unspecified => Err(bad("kind", "kind is not known to this version")),
+    }
+}
+
 async fn collect(chunks: &mut Streaming<SnapshotChunk>, bytes: u64) -> Result<Bytes, Status> {
     if bytes > SNAPSHOT_BYTES_MAX {
         return Err(bad("header", "the snapshot is too large"));
     }
-    // Memory grows with what arrives, not with what is announced.
+    // Memory grows with the received bytes, not with the announced size.
     let mut snapshot = BytesMut::new();
     while let Some(chunk) = chunks.message().await? {
         snapshot.extend_from_slice(&chunk.data);
@@ -197,14 +215,14 @@ async fn collect(chunks: &mut Streaming<SnapshotChunk>, bytes: u64) -> Result<By
     if snapshot.len() as u64 != bytes {
         return Err(bad(
             "data",
-            "the snapshot has another length than announced",
+            "the snapshot's length differs from the announced length",
         ));
     }
     Ok(snapshot.freeze())
 }
 
-/// Runs in a task of its own, to its end.
-async fn apart<T: Send + 'static>(
+/// Runs the work to completion in its own task.
+async fn detached<T: Send + 'static>(
     work: impl Future<Output = T> + Send + 'static,
 ) -> Result<T, Status> {
     tokio::spawn(work)
@@ -225,11 +243,11 @@ fn bad(field: &str, why: &str) -> Status {
     Failure::field(field, why).into()
 }
 
-/// openraft answers an error here only when it has stopped.
+/// openraft returns an error for these calls only when it has stopped.
 fn stopped(error: &impl std::fmt::Display) -> Status {
     Failure::unknown(
         Reason::Stopping,
-        format!("this manager's group has stopped: {error}"),
+        format!("this manager's Raft instance has stopped: {error}"),
     )
     .into()
 }

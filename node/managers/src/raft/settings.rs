@@ -1,4 +1,4 @@
-//! What a manager group is started with: who is in it, its Raft timing, when its log is cut.
+//! The configuration of a manager group: its initial members, its Raft timing, and the limits of its log.
 
 use super::types::ManagerNode;
 use openraft::{Config, SnapshotPolicy, StepDownPolicy};
@@ -9,33 +9,33 @@ use std::time::Duration;
 use understudy_ports::connector::Connector;
 use understudy_proto::limits::{MANAGER_LOG_BYTES_MAX, MANAGER_LOG_KEPT_BYTES_MAX};
 
-/// Everything that [`super::Group::start`] needs.
+/// The configuration of one manager in the group.
 #[derive(Clone)]
 pub struct GroupConfig {
-    /// This manager's id: never that of another manager, also not of a removed one.
+    /// This manager's id. No other manager may ever have had it, not even a removed one.
     pub id: u64,
-    /// The data folder; the log is in `raft/` inside it, snapshots in `snapshot/`.
+    /// The data directory, with the log in `raft/` and snapshots in `snapshot/`.
     pub folder: PathBuf,
-    /// The folder says that it is of a cluster, so there has to be a log.
+    /// Whether the data directory names a cluster, in which case it must have a log.
     pub has_cluster: bool,
-    /// The managers that form the group at its first start, the same list in each one's config. Once the
-    /// folder holds a log it only tells where to look for those that answer nowhere else. Empty: this manager waits until it is added.
+    /// The managers that found the group. Each of them has the same list. Once there is a log, the list is only used to find managers that
+    /// have moved. If it is empty, this manager waits to be added.
     pub initial_managers: BTreeMap<u64, ManagerNode>,
-    /// Where the others reach this manager, host:port, as it says itself.
+    /// The host:port that this manager advertises to the others.
     pub internal_address: String,
     pub raft: RaftSettings,
     pub connector: Connector,
 }
 
-/// The nodes' heartbeat interval when nobody sets one.
-const USUAL_INTERVAL: Duration = Duration::from_millis(100);
+/// The default heartbeat interval of nodes.
+const DEFAULT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Raft's timing and the length of its log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftSettings {
     pub heartbeat: Duration,
     pub election_timeout_min: Duration,
-    /// "The election timeout" of the protocol is always this one.
+    /// The value that the protocol calls the election timeout.
     pub election_timeout_max: Duration,
     /// Entries after which a snapshot is made. The log before it can then be removed.
     pub snapshot_every: u64,
@@ -62,17 +62,17 @@ impl Default for RaftSettings {
 }
 
 impl RaftSettings {
-    /// The shortest `election_timeout_max` for a majority so far away.
+    /// Returns the smallest `election_timeout_max` for this round trip to a majority.
     ///
-    /// A heartbeat is sent when the one before it was answered, and renews the leader's lease (the longest election timeout)
-    /// from when it was sent: just before the next answer that is two round trips ago, and some time between heartbeats.
-    pub(super) fn least_timeout(&self, round_trip: Duration) -> Duration {
+    /// A heartbeat is sent when the previous one is answered, and renews the leader's lease (the maximum election timeout) from its send
+    /// time. Just before the next response, that send time is two round trips and the pauses between heartbeats ago.
+    pub(super) fn min_timeout(&self, round_trip: Duration) -> Duration {
         2 * round_trip + 2 * self.heartbeat
     }
 
-    /// The settings for a majority so far away; `None`: these are.
+    /// Returns settings that fit this round trip to a majority, or `None` if the current ones do.
     pub fn fitting(&self, round_trip: Duration) -> Option<RaftSettings> {
-        if self.least_timeout(round_trip) <= self.election_timeout_max {
+        if self.min_timeout(round_trip) <= self.election_timeout_max {
             return None;
         }
         // Two rounds of votes fit into the shortest timeout, with some time for the disks.
@@ -85,29 +85,29 @@ impl RaftSettings {
         })
     }
 
-    /// The shortest lease of the nodes beside these settings, with their usual heartbeat interval.
-    pub(super) fn least_lease(&self) -> Duration {
-        2 * self.election_timeout_max + 2 * USUAL_INTERVAL
+    /// Returns the shortest node lease that these settings allow, at the default heartbeat interval.
+    pub(super) fn min_lease(&self) -> Duration {
+        2 * self.election_timeout_max + 2 * DEFAULT_INTERVAL
     }
 
     pub(super) fn openraft(&self) -> Result<Arc<Config>, String> {
         let config = Config {
             cluster_name: "understudy".to_string(),
-            // The limits that openraft derives from these for its calls do not hold, see `runtime`.
+            // The call timeouts that openraft derives from these values do not apply; see `runtime`.
             heartbeat_interval: self.heartbeat.as_millis() as u64,
             election_timeout_min: self.election_timeout_min.as_millis() as u64,
             election_timeout_max: self.election_timeout_max.as_millis() as u64,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_every),
             max_in_snapshot_log_to_keep: self.log_kept,
-            // A member further behind than the log reaches gets a snapshot anyway; never one that is nearer.
+            // A member gets a snapshot only if the entries that it needs are purged.
             replication_lag_threshold: u64::MAX / 2,
-            // One message holds at most so many entries, and no more bytes than the log gives at a time.
+            // The log also limits the bytes of one message.
             max_payload_entries: 64,
             backoff: "20ms 40ms ...200ms".to_string(),
             enable_pre_vote: Some(true),
-            // openraft hears of a log that became shorter only when its manager is being taken in again, see `acknowledged`.
+            // openraft sees a follower's log shrink only while the follower is readmitted; see `acknowledged`.
             allow_log_reversion: Some(true),
-            // Unset means true: a restarted leader would lead on without a new term.
+            // By default a restarted leader would resume leading without a new term.
             enable_leader_restore: Some(false),
             // A leader that is removed hands over first, see `Group::remove_manager`.
             removed_leader_step_down: StepDownPolicy::Never,

@@ -1,7 +1,7 @@
-//! Snapshots of the tables as files: written whole under another name, synced, then renamed; checked when read.
+//! Snapshot files of the tables. A file is written under a temporary name, synced and renamed, and is verified when read.
 //!
-//! The same bytes are the file and what goes to another manager: a magic word, a format number, the length and bytes of
-//! the header (Raft's metadata), the tables, and a CRC-32C over all of it. One snapshot is kept: the newest.
+//! The file and the transfer to another manager use the same bytes: a magic word, a format number, the length and bytes of the header
+//! (Raft's metadata), the tables, and a CRC-32C over all of it. Only the newest snapshot is kept.
 
 use super::codec;
 use super::types::{LogId, SnapshotMeta};
@@ -18,17 +18,17 @@ use understudy_protocol::tables::recovery::Terms;
 
 const MAGIC: &[u8; 8] = b"USTABLES";
 const FORMAT: u32 = 1;
-/// Magic, format and the header's length.
+/// The size of the magic word, the format number and the header's length.
 const FRONT_BYTES: usize = 16;
 const CRC_BYTES: usize = 4;
 
-/// What a snapshot says beside the tables.
+/// The metadata of a snapshot.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Header {
     pub(crate) meta: SnapshotMeta,
     /// Every manager that was ever in the group: an id is never used for another.
     pub(crate) ever: BTreeSet<u64>,
-    /// Empty: of an earlier version, which knows none.
+    /// Empty in a snapshot of an earlier version.
     #[serde(default)]
     pub(crate) terms: Terms,
 }
@@ -53,7 +53,7 @@ pub(crate) fn decode(bytes: &[u8]) -> io::Result<(Header, Tables)> {
     Ok((header, tables))
 }
 
-/// The header alone; the checksum is checked all the same.
+/// Decodes only the header, but verifies the checksum of all bytes.
 pub(crate) fn decode_header(bytes: &[u8]) -> io::Result<Header> {
     parts(bytes).map(|(header, _)| header)
 }
@@ -83,10 +83,10 @@ fn damaged(why: &str) -> io::Error {
     codec::invalid(format!("the snapshot of the tables is damaged: {why}"))
 }
 
-/// The folder with the newest snapshot; clones share it.
+/// The directory with the newest snapshot. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Snapshots {
-    folder: PathBuf,
+    dir: PathBuf,
     newest: Arc<Mutex<Option<Newest>>>,
 }
 
@@ -96,18 +96,18 @@ struct Newest {
 }
 
 impl Snapshots {
-    /// Opens the folder. A damaged newest snapshot is an error: an older one would need log entries that are gone.
-    pub(crate) fn open(folder: &Path) -> io::Result<Snapshots> {
-        fs::create_dir_all(folder)?;
+    /// Opens the directory. A corrupt newest snapshot is an error, because an older one would need log entries that are purged.
+    pub(crate) fn open(dir: &Path) -> io::Result<Snapshots> {
+        fs::create_dir_all(dir)?;
         let mut files = Vec::new();
-        for item in fs::read_dir(folder)? {
+        for item in fs::read_dir(dir)? {
             let path = item?.path();
             match path.extension().and_then(|extension| extension.to_str()) {
                 Some("snapshot") => files.push(path),
                 _ => fs::remove_file(path)?,
             }
         }
-        // Names are indexes of equal length.
+        // The names are indexes of equal length.
         files.sort();
         let newest = files.pop();
         for older in files {
@@ -118,30 +118,30 @@ impl Snapshots {
             io::Result::Ok(Newest { meta, path })
         });
         Ok(Snapshots {
-            folder: folder.to_path_buf(),
+            dir: dir.to_path_buf(),
             newest: Arc::new(Mutex::new(newest.transpose()?)),
         })
     }
 
-    /// The last entry that the newest one has.
+    /// Returns the last log entry in the snapshot.
     pub(super) fn last(&self) -> Option<LogId> {
         self.newest.lock().as_ref()?.meta.last_log_id
     }
 
-    /// The size of the kept one, or zero. `None`: a snapshot is being saved or loaded, which this does not wait for.
+    /// Returns the snapshot's size, or zero if there is none. Returns `None` rather than wait for a save or load.
     pub(super) fn bytes(&self) -> Option<u64> {
         let newest = self.newest.try_lock()?;
         let file = newest.as_ref().and_then(|kept| kept.path.metadata().ok());
         Some(file.map_or(0, |file| file.len()))
     }
 
-    /// How many managers vote by the kept one.
+    /// Returns the number of voters in the snapshot's membership.
     pub(super) fn voters(&self) -> Option<usize> {
         let newest = self.newest.lock();
         Some(newest.as_ref()?.meta.last_membership.voter_ids().count())
     }
 
-    /// Makes it the kept one, durably; an older one than the kept is dropped.
+    /// Durably replaces the snapshot, unless the stored one is newer.
     pub(crate) fn save(&self, meta: &SnapshotMeta, bytes: &[u8]) -> io::Result<()> {
         let mut newest = self.newest.lock();
         if newest
@@ -151,9 +151,9 @@ impl Snapshots {
             return Ok(());
         }
         let index = meta.last_log_id.map_or(0, |id| id.index);
-        let path = self.folder.join(format!("{index:020}.snapshot"));
-        write_whole(&path, bytes)?;
-        File::open(&self.folder)?.sync_all()?;
+        let path = self.dir.join(format!("{index:020}.snapshot"));
+        write_atomically(&path, bytes)?;
+        File::open(&self.dir)?.sync_all()?;
         let before = newest.replace(Newest {
             meta: meta.clone(),
             path: path.clone(),
@@ -164,7 +164,7 @@ impl Snapshots {
         }
     }
 
-    /// The kept snapshot, read from its file.
+    /// Reads the snapshot from its file.
     pub(crate) fn load(&self) -> io::Result<Option<(SnapshotMeta, Bytes)>> {
         let newest = self.newest.lock();
         let Some(kept) = newest.as_ref() else {
@@ -175,7 +175,7 @@ impl Snapshots {
     }
 }
 
-fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
+fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let unfinished = path.with_extension("unfinished");
     let mut file = File::create(&unfinished)?;
     file.write_all(bytes)?;
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_comes_back_whole_or_is_refused() {
+    fn a_snapshot_round_trips_or_is_refused() {
         let bytes = encode(&header(7), &Tables::default()).unwrap();
         assert_eq!(decode(&bytes).unwrap(), (header(7), Tables::default()));
         for at in 0..bytes.len() {
@@ -215,26 +215,26 @@ mod tests {
 
     #[test]
     fn the_newest_is_kept_and_an_unfinished_one_is_none() {
-        let folder = tempfile::tempdir().unwrap();
-        let snapshots = Snapshots::open(folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let snapshots = Snapshots::open(dir.path()).unwrap();
         assert!(snapshots.load().unwrap().is_none());
         for index in [5, 9, 7] {
             let header = header(index);
             let bytes = encode(&header, &Tables::default()).unwrap();
             snapshots.save(&header.meta, &bytes).unwrap();
         }
-        fs::write(folder.path().join("99.unfinished"), b"half").unwrap();
-        let again = Snapshots::open(folder.path()).unwrap();
+        fs::write(dir.path().join("99.unfinished"), b"half").unwrap();
+        let again = Snapshots::open(dir.path()).unwrap();
         assert_eq!(again.load().unwrap().unwrap().0, header(9).meta);
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
 
-        let file = fs::read_dir(folder.path())
+        let file = fs::read_dir(dir.path())
             .unwrap()
             .next()
             .unwrap()
             .unwrap()
             .path();
         fs::write(file, b"damaged").unwrap();
-        assert!(Snapshots::open(folder.path()).is_err());
+        assert!(Snapshots::open(dir.path()).is_err());
     }
 }

@@ -1,7 +1,7 @@
-//! The state machine: applies the log to the tables in memory and makes, keeps and installs snapshots of them.
+//! The state machine: applies the log to the tables, and builds and installs snapshots of them.
 //!
-//! The tables live in memory and are rebuilt from the newest snapshot and the log behind it; a snapshot on disk is
-//! therefore durable before the log is cut. Readers look through [`TablesView`]; they hold a lock only while a closure runs.
+//! The tables live in memory, and are rebuilt from the newest snapshot and the log after it. A snapshot is therefore made durable before
+//! the log is purged. Readers use [`TablesView`], which holds a lock only while a closure runs.
 
 use super::codec;
 use super::snapshot::{self, Header, Snapshots};
@@ -22,9 +22,10 @@ use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::tables::Tables;
 use understudy_protocol::tables::recovery::{TablesVersion, Terms};
 
+pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 type Payload = EntryPayload<Proposal, u64, ManagerNode>;
 
-/// What follows from the log up to one index.
+/// The state that results from applying the log up to one index.
 #[derive(Clone, Debug, Default)]
 struct State {
     tables: Tables,
@@ -44,7 +45,7 @@ pub struct TablesView {
 }
 
 impl TablesView {
-    /// Looks at the tables. `look` must be short: applying waits for it.
+    /// Runs `look` on the tables. The closure must be short, because it blocks the state machine.
     pub fn look<T>(&self, look: impl FnOnce(&Tables) -> T) -> T {
         look(&self.state.read().tables)
     }
@@ -54,25 +55,25 @@ impl TablesView {
         self.state.read().ever.clone()
     }
 
-    /// The managers as far as this one has applied the log, and how far that is.
+    /// Returns the applied membership and the applied index.
     pub(super) fn members(&self) -> (Membership, u64) {
         let state = self.state.read();
         let applied = state.applied.map_or(0, |id| id.index);
         (state.membership.clone(), applied)
     }
 
-    /// The tables, and the term of the last entry that they have.
+    /// Returns the version of the tables and the term of the last applied entry.
     pub(super) fn newest(&self) -> (TablesVersion, u64) {
         let state = self.state.read();
         (state.tables.version(), state.terms.last())
     }
 
-    /// Looks at the leaders of whom the log knows.
+    /// Runs `look` on the history of terms.
     pub(super) fn terms<T>(&self, look: impl FnOnce(&Terms) -> T) -> T {
         look(&self.state.read().terms)
     }
 
-    /// Up to where the log is applied.
+    /// Returns the last applied entry.
     pub(super) fn applied(&self) -> Option<LogId> {
         self.state.read().applied
     }
@@ -82,7 +83,7 @@ impl TablesView {
         self.revision.subscribe()
     }
 
-    /// Ends when nothing is applied any more: the group has stopped, or the state machine's task has panicked.
+    /// Waits until the state machine has ended, because the group has stopped or its task has panicked.
     pub(crate) async fn state_machine_ended(&self) {
         let mut machine = self.machine.clone();
         // Nothing is ever sent.
@@ -214,7 +215,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// What this version does not know it cannot apply, nor anything after it.
+/// Rejects a command of a later feature level. This version can apply neither that command nor anything after it.
 fn check_known(payload: &Payload) -> io::Result<()> {
     let needs = match payload {
         EntryPayload::Normal(proposal) => proposal.0.command.needs(),
@@ -229,7 +230,7 @@ fn check_known(payload: &Payload) -> io::Result<()> {
     }
 }
 
-/// Holds a copy of the state at one index, so that applying goes on while it is encoded and written.
+/// Holds a copy of the state at one index, so that the state machine continues while the snapshot is encoded and written.
 pub(crate) struct Builder {
     state: State,
     snapshots: Snapshots,
@@ -257,7 +258,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     }
 }
 
-/// Runs what takes long, and blocks, outside the runtime's threads.
+/// Runs long, blocking work outside the runtime's threads.
 async fn on_a_thread<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

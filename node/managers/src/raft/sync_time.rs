@@ -1,10 +1,9 @@
-//! How long this manager's disk takes for a sync, and what elections need then.
+//! Measures the sync time of this manager's disk, and derives the election timeout that the disk needs.
 //!
-//! Whoever stands for election writes that down before it asks for votes, and whoever votes before it answers. Managers whose disks take
-//! longer for that than they wait for a leader elect for ever. So the disk is measured before a manager takes part, and on a slow one it
-//! waits longer. What openraft waits is fixed when it starts: of a disk that becomes slow later it is only told.
+//! A candidate syncs its vote before it requests votes, and a voter syncs before it responds. If that takes longer than the election
+//! timeout, elections never end. So the disk is measured before the manager joins, and a slow disk raises the timeout. openraft's timeouts
+//! are fixed at its start, so a disk that becomes slow later is only reported.
 
-use super::group::Group;
 use super::settings::RaftSettings;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -13,19 +12,19 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// The shortest of so many counts: something else may use the disk for a moment.
-const COUNTED: usize = 5;
-/// What was measured longer ago says nothing of the disk as it is.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
-/// Of one that is faster once is enough.
+/// The sync time is the minimum of this many samples, because another process may use the disk briefly.
+const SAMPLES: usize = 5;
+/// Older samples say nothing about the disk's current speed.
+const SAMPLE_AGE_MAX: Duration = Duration::from_secs(60);
+/// One sample at or below this time ends the measurement.
 const FAST: Duration = Duration::from_millis(20);
 
-/// The disk of that folder, with a file that goes again.
-pub(super) fn measure(folder: &Path) -> io::Result<Duration> {
-    let path = folder.join("SYNC_TIME");
+/// Measures the sync time in the directory, with a temporary file.
+pub(super) fn measure(dir: &Path) -> io::Result<Duration> {
+    let path = dir.join("SYNC_TIME");
     let mut file = File::create(&path)?;
     let mut shortest = Duration::MAX;
-    for _ in 0..COUNTED {
+    for _ in 0..SAMPLES {
         let began = Instant::now();
         file.write_all(&[0; 512])?;
         file.sync_data()?;
@@ -43,30 +42,30 @@ pub(super) fn measure(folder: &Path) -> io::Result<Duration> {
 pub(super) struct SyncTimes(Mutex<VecDeque<(Instant, Duration)>>);
 
 impl SyncTimes {
-    pub(super) fn took(&self, length: Duration) {
+    pub(super) fn took(&self, duration: Duration) {
         let mut latest = self.0.lock();
-        latest.truncate(COUNTED - 1);
-        latest.push_front((Instant::now(), length));
+        latest.truncate(SAMPLES - 1);
+        latest.push_front((Instant::now(), duration));
     }
 
-    /// The shortest of them. `None`: there were too few lately.
+    /// Returns the shortest sync time, or `None` if there are too few recent samples.
     pub(super) fn shortest(&self) -> Option<Duration> {
         let latest = self.0.lock();
         let lately = latest
             .iter()
-            .filter(|(at, _)| at.elapsed() <= FORGOTTEN_AFTER);
-        let lengths: Vec<Duration> = lately.map(|(_, length)| *length).collect();
-        (lengths.len() == COUNTED).then(|| lengths.into_iter().min())?
+            .filter(|(at, _)| at.elapsed() <= SAMPLE_AGE_MAX);
+        let samples: Vec<Duration> = lately.map(|(_, duration)| *duration).collect();
+        (samples.len() == SAMPLES).then(|| samples.into_iter().min())?
     }
 }
 
 impl RaftSettings {
-    /// The settings for a disk that takes so long for a sync. `None`: these do.
+    /// Returns settings that fit this sync time, or `None` if the current ones do.
     pub(super) fn for_disk(&self, sync: Duration) -> Option<RaftSettings> {
         if 2 * sync <= self.election_timeout_max {
             return None;
         }
-        // A candidate's sync, that of those who vote, and that with which they take the new leader, follow one another.
+        // Three syncs happen in sequence: the candidate's, the voters', and the one with which they accept the new leader.
         let steps = (3 * sync.as_millis() as u64).div_ceil(50);
         let shortest = Duration::from_millis(50 * steps).min(SLOWEST);
         Some(RaftSettings {
@@ -77,10 +76,10 @@ impl RaftSettings {
     }
 }
 
-/// On a disk that is slower still managers may elect several times. The tables take twice as much.
+/// The cap of the minimum election timeout. The tables accept twice this value. A still slower disk may need several elections.
 const SLOWEST: Duration = Duration::from_secs(30);
 
-/// The settings with which a manager with that disk begins.
+/// Returns the settings with which a manager on that disk starts.
 pub(super) fn settings_for(set: &RaftSettings, disk: &Path) -> io::Result<RaftSettings> {
     let sync = measure(disk)?;
     let Some(fitting) = set.for_disk(sync) else {
@@ -88,26 +87,13 @@ pub(super) fn settings_for(set: &RaftSettings, disk: &Path) -> io::Result<RaftSe
     };
     tracing::warn!(
         sync_ms = sync.as_millis() as u64,
-        "this manager's disk is slow: managers wait {} ms for a leader, and not {} ms as their settings have it, and all nodes' leases get \
-         as long as that needs. Put {} on a faster disk, with nothing else on it",
+        "raft: this manager's disk is slow: the election timeout is {} ms instead of the configured {} ms, and the nodes' leases grow \
+         to match. Put {} on a faster, dedicated disk",
         fitting.election_timeout_max.as_millis(),
         set.election_timeout_max.as_millis(),
         disk.display(),
     );
     Ok(fitting)
-}
-
-impl Group {
-    /// What is wrong with this manager's disk: it has become too slow for the settings with which it began.
-    pub fn slow_disk(&self) -> Option<String> {
-        let shortest = self.identity().shortest_sync()?;
-        self.raft_settings().for_disk(shortest)?;
-        Some(format!(
-            "a sync of its disk takes {} ms, so elections may not end: put its data folder on a faster disk, with nothing else on it. \
-             Started again it waits longer for a leader",
-            shortest.as_millis()
-        ))
-    }
 }
 
 #[cfg(test)]
@@ -131,13 +117,13 @@ mod tests {
     fn a_disk_is_slow_when_none_of_its_latest_syncs_was_fast() {
         let ms = Duration::from_millis;
         let times = SyncTimes::default();
-        for _ in 1..COUNTED {
+        for _ in 1..SAMPLES {
             times.took(ms(700));
         }
         assert_eq!(times.shortest(), None, "too few");
         times.took(ms(5));
         assert_eq!(times.shortest(), Some(ms(5)));
-        for _ in 0..COUNTED {
+        for _ in 0..SAMPLES {
             times.took(ms(700));
         }
         assert_eq!(times.shortest(), Some(ms(700)));
@@ -145,8 +131,8 @@ mod tests {
 
     #[test]
     fn measuring_leaves_nothing_behind() {
-        let folder = tempfile::tempdir().unwrap();
-        measure(folder.path()).unwrap();
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
+        let dir = tempfile::tempdir().unwrap();
+        measure(dir.path()).unwrap();
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 }

@@ -1,4 +1,4 @@
-//! The manager group's types for openraft: what is proposed, what is answered, how a manager is reached.
+//! The group's openraft types: proposals, replies and manager addresses.
 
 use super::codec;
 use super::leader_id::LeaderId;
@@ -19,7 +19,6 @@ openraft::declare_raft_types!(
         AsyncRuntime = Runtime,
 );
 
-pub(crate) type Raft = openraft::Raft<TypeConfig, super::state_machine::StateMachine>;
 pub(crate) type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
 pub(crate) type Vote = openraft::type_config::alias::VoteOf<TypeConfig>;
 pub(crate) type Entry = openraft::type_config::alias::EntryOf<TypeConfig>;
@@ -33,24 +32,24 @@ pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, 
 pub(crate) struct Proposal(pub Envelope);
 
 impl Proposal {
-    /// Refuses a command that no message between managers should carry: once it is in the log, it has to travel.
+    /// Rejects a command that is too large for a message between managers, because every log entry has to be replicated.
     pub(crate) fn new(envelope: Envelope) -> Result<Proposal, Failure> {
         check_length(&envelope)?;
         Ok(Proposal(envelope))
     }
 }
 
-/// As [`Proposal::new`] does, for a command that another manager proposes.
+/// Checks the size limit of [`Proposal::new`], also before a command is forwarded.
 pub(crate) fn check_length(envelope: &Envelope) -> Result<(), Failure> {
     let bytes = codec::length(envelope).map_err(|error| {
         Failure::no(
             Reason::Internal,
-            format!("the command does not encode: {error}"),
+            format!("cannot encode the command: {error}"),
         )
     })?;
     if bytes > COMMAND_BYTES_MAX {
         let why = format!(
-            "the command has {bytes} bytes, and the managers take at most {COMMAND_BYTES_MAX}: name less in one command"
+            "the command has {bytes} bytes, and the managers accept at most {COMMAND_BYTES_MAX}: split it into smaller commands"
         );
         let limit = COMMAND_BYTES_MAX.to_string();
         return Err(Failure::no(Reason::TooLarge, why).with("limit", limit));
@@ -64,12 +63,12 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// What the tables answered; nothing for the entries of Raft itself.
+/// The result of applying an entry to the tables. Raft's own entries have none.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct Reply(pub Option<Result<Answer, Refusal>>);
 
-/// Where a manager is reached.
+/// The addresses of a manager.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManagerNode {
     /// host:port of the internal port: Raft, heartbeats.

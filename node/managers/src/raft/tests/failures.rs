@@ -1,7 +1,7 @@
-//! What a manager cannot go on with, and commands that are too large for the log.
+//! Fatal errors of a manager, commands that are too large for the log, and the founding of a cluster.
 
 use super::group::{Cluster, until};
-use super::{LIMIT, bind};
+use super::{TIMEOUT, bind};
 use crate::raft::state_machine::StateMachine;
 use crate::raft::types::Proposal;
 use crate::raft::{ClusterControl, ClusterControlSettings, RaftSettings};
@@ -21,13 +21,16 @@ async fn a_disk_that_takes_no_writes_ends_the_group_with_the_reason() {
     cluster.put(1, 1).await;
     let group = cluster.group(1).clone();
     assert!(group.failed().now_or_never().is_none());
-    group.identity().log().unwrap().fail_writes();
-    let failure = group.propose(bind(2, "n2", "e"), LIMIT).await.unwrap_err();
+    group.identity.log().unwrap().fail_writes();
+    let failure = group
+        .propose(bind(2, "n2", "e"), TIMEOUT)
+        .await
+        .unwrap_err();
     assert_eq!(failure.reason, Reason::StorageFailed);
-    let why = timeout(LIMIT, group.failed()).await.unwrap();
+    let why = timeout(TIMEOUT, group.failed()).await.unwrap();
     assert!(why.contains("no room, as the test wants it"), "{why}");
 
-    // In a process of its own it would end now, and be started again.
+    // A real manager process would exit now, and be restarted.
     drop(group);
     cluster.kill(1).await;
     cluster.restart(1).await;
@@ -44,21 +47,21 @@ async fn a_panic_of_any_of_its_tasks_ends_the_group() {
     let cluster = Cluster::start(1).await;
     cluster.put(1, 1).await;
     let group = cluster.group(1).clone();
-    let raft = group.raft().clone();
+    let raft = group.raft.clone();
     tokio::spawn(async move {
         raft.with_raft_state(|_| panic!("as the test wants it"))
             .await
     });
-    let why = timeout(LIMIT, group.failed()).await.unwrap();
+    let why = timeout(TIMEOUT, group.failed()).await.unwrap();
     assert!(why.contains("panicked"), "{why}");
 
     let cluster = Cluster::start(1).await;
     cluster.put(1, 1).await;
     let group = cluster.group(1).clone();
-    let raft = group.raft().clone();
+    let raft = group.raft.clone();
     tokio::spawn(async move { raft.with_state_machine(panics).await });
-    // The task of the tables is gone. Raft's own task tells that if there is anything to apply.
-    let why = timeout(LIMIT, group.failed()).await.unwrap();
+    // The state machine's task is gone. Raft's own task reports that only if there is an entry to apply.
+    let why = timeout(TIMEOUT, group.failed()).await.unwrap();
     assert!(
         why.contains("closed") || why.contains("tables' task"),
         "{why}"
@@ -71,7 +74,7 @@ async fn a_command_that_is_too_large_is_refused_before_it_is_in_the_log() {
     let leader = cluster.leader().await;
     let large = "e".repeat(COMMAND_BYTES_MAX);
     for id in [leader, cluster.other_than(leader)] {
-        let refused = cluster.group(id).propose(bind(1, "n1", &large), LIMIT);
+        let refused = cluster.group(id).propose(bind(1, "n1", &large), TIMEOUT);
         let refused = refused.await.unwrap_err();
         assert_eq!(refused.reason, Reason::TooLarge, "{refused}");
         assert_eq!(refused.applied, Applied::No);
@@ -79,9 +82,9 @@ async fn a_command_that_is_too_large_is_refused_before_it_is_in_the_log() {
     cluster.put(leader, 2).await;
 }
 
-/// Before there was that limit a log could take what together is larger than a message between managers.
+/// Before that limit existed, a log could hold entries that together exceed one message between managers.
 #[tokio::test(flavor = "multi_thread")]
-async fn large_entries_of_an_earlier_version_still_reach_who_lacks_them() {
+async fn large_entries_of_an_earlier_version_still_reach_a_lagging_follower() {
     let mut cluster = Cluster::start_with(3, RaftSettings::default()).await;
     let leader = cluster.leader().await;
     let behind = cluster.other_than(leader);
@@ -91,7 +94,7 @@ async fn large_entries_of_an_earlier_version_still_reach_who_lacks_them() {
     let count = (INTERNAL_MESSAGE_BYTES_MAX / large.len()) as u64 + 2;
     for sequence in 2..2 + count {
         let proposal = Proposal(bind(sequence, "large", &large));
-        let written = cluster.group(leader).raft().client_write(proposal).await;
+        let written = cluster.group(leader).raft.client_write(proposal).await;
         assert!(
             written.unwrap().data.0.unwrap().is_err(),
             "the tables refuse it"
@@ -101,7 +104,7 @@ async fn large_entries_of_an_earlier_version_still_reach_who_lacks_them() {
     cluster.restart(behind).await;
     let recovered = cluster.group(behind).recovered();
     until("it has the whole log", || *recovered.borrow()).await;
-    assert!(timeout(LIMIT, cluster.has(behind, 100)).await.unwrap());
+    assert!(timeout(TIMEOUT, cluster.has(behind, 100)).await.unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -109,7 +112,7 @@ async fn a_longer_election_timeout_raises_the_lease_that_it_needs() {
     let mut cluster = Cluster::start(1).await;
     let control =
         ClusterControl::start(cluster.group(1).clone(), ClusterControlSettings::default());
-    let view = cluster.group(1).read(LIMIT).await.unwrap();
+    let view = cluster.group(1).read(TIMEOUT).await.unwrap();
     until("the cluster is founded", || {
         view.look(|tables| tables.cluster().is_some())
     })
@@ -120,7 +123,7 @@ async fn a_longer_election_timeout_raises_the_lease_that_it_needs() {
     cluster.raft.election_timeout_max = Duration::from_millis(1_000);
     cluster.restart(1).await;
     let _duty = ClusterControl::start(cluster.group(1).clone(), ClusterControlSettings::default());
-    let view = cluster.group(1).read(LIMIT).await.unwrap();
+    let view = cluster.group(1).read(TIMEOUT).await.unwrap();
     until("the tables have both", || {
         view.look(|tables| {
             let settings = tables.settings();
@@ -131,7 +134,7 @@ async fn a_longer_election_timeout_raises_the_lease_that_it_needs() {
     .await;
 }
 
-/// Else whoever reaches it could do everything until all of its first managers run.
+/// Otherwise any client could do everything until all initial managers run.
 #[tokio::test(flavor = "multi_thread")]
 async fn grants_hold_from_the_founding_on_though_a_manager_is_missing() {
     let mut cluster = Cluster::start(3).await;
@@ -146,12 +149,12 @@ async fn grants_hold_from_the_founding_on_though_a_manager_is_missing() {
     };
     let there: Vec<u64> = (1..=3).filter(|id| *id != missing).collect();
     let _controls: Vec<ClusterControl> = there.iter().copied().map(control).collect();
-    let view = cluster.group(there[0]).view();
+    let view = &cluster.group(there[0]).view;
     let holds = |tables: &Tables| tables.cluster().is_some() && tables.access().is_on();
     until("grants hold", || view.look(holds)).await;
 }
 
-/// As when the proposals of a leader before this one went through in part.
+/// This state occurs if only some of the previous leader's founding proposals were committed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_is_founded_also_where_a_part_of_it_was_done_before() {
     let cluster = Cluster::start(3).await;
@@ -163,7 +166,7 @@ async fn a_cluster_is_founded_also_where_a_part_of_it_was_done_before() {
         },
         ..bind(1, "", "")
     };
-    let raised = cluster.group(leader).propose(raise, LIMIT).await;
+    let raised = cluster.group(leader).propose(raise, TIMEOUT).await;
     raised.unwrap().unwrap();
     let settings = || ClusterControlSettings {
         grants: true,
@@ -172,7 +175,7 @@ async fn a_cluster_is_founded_also_where_a_part_of_it_was_done_before() {
     let control = |id| ClusterControl::start(cluster.group(id).clone(), settings());
     let _controls: Vec<ClusterControl> = (1..=3).map(control).collect();
     let is_founded = || {
-        let view = cluster.group(leader).view();
+        let view = &cluster.group(leader).view;
         view.look(|tables| tables.cluster().is_some())
     };
     until("the cluster is founded", is_founded).await;

@@ -1,6 +1,6 @@
-//! Managers far apart: every byte between them comes late by half a round trip.
+//! Managers far apart: a proxy delays every byte between them by half a round trip.
 
-use super::LIMIT;
+use super::TIMEOUT;
 use super::group::Cluster;
 use crate::raft::RaftSettings;
 use parking_lot::Mutex;
@@ -87,7 +87,7 @@ async fn stays_acknowledged(round_trip: Duration) {
         sleep(lease / 2).await;
         acknowledged += u32::from(cluster.group(leader).acknowledged().await.is_some());
     }
-    // All of them, unless the machine has too much to do.
+    // All 20 checks succeed, unless the machine is overloaded.
     assert!(acknowledged > 10, "{acknowledged} of 20 at {round_trip:?}");
     cluster.put(cluster.other_than(leader), 2).await;
     assert!(cluster.has(leader, 2).await);
@@ -115,11 +115,11 @@ async fn with_settings_for_less_the_managers_work_and_the_leader_says_what_to_se
     let began = Instant::now();
     let distance = loop {
         let leader = cluster.leader().await;
-        let distances = cluster.group(leader).distances();
+        let distances = cluster.group(leader).round_trips().distances(&cluster.raft);
         if let Some(distance) = distances.into_values().next() {
             break distance;
         }
-        assert!(began.elapsed() < LIMIT, "nothing is measured");
+        assert!(began.elapsed() < TIMEOUT, "nothing is measured");
         sleep(Duration::from_millis(20)).await;
     };
     assert!(distance.round_trip_us >= 200_000, "{distance:?}");

@@ -1,6 +1,6 @@
-//! Managers of other versions: who is not let in once the feature level has risen, and who stops.
+//! Managers of other versions: rejection below the cluster's feature level, and stopping at an unknown level.
 
-use super::LIMIT;
+use super::TIMEOUT;
 use super::group::Cluster;
 use crate::raft::ManagerNode;
 use tokio::net::TcpListener;
@@ -17,7 +17,7 @@ use understudy_proto::{ClientId, RequestId, Revision, Sequence};
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::tables::{Command, Envelope};
 
-/// Manager 2 of the first release waits to be added: it says who it is, and not what it knows.
+/// A mock of manager 2 of the first release that waits to be added. Its greeting has no feature level.
 struct Older;
 
 #[tonic::async_trait]
@@ -64,11 +64,11 @@ fn raise(to: FeatureLevel) -> Envelope {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manager_that_knows_less_than_is_used_is_not_added() {
+async fn a_manager_that_is_below_the_feature_level_is_not_added() {
     let cluster = Cluster::start(1).await;
     let risen = cluster
         .group(1)
-        .propose(raise(FeatureLevel::KNOWN), LIMIT)
+        .propose(raise(FeatureLevel::KNOWN), TIMEOUT)
         .await;
     risen.unwrap().unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -80,7 +80,7 @@ async fn a_manager_that_knows_less_than_is_used_is_not_added() {
         .add_service(RaftServer::new(Older))
         .serve_with_incoming(TcpIncoming::from(listener));
     let serving = tokio::spawn(serving);
-    let refused = cluster.group(1).add_manager(2, node, LIMIT).await;
+    let refused = cluster.group(1).add_manager(2, node, TIMEOUT).await;
     let refused = refused.unwrap_err();
     assert_eq!(refused.reason, Reason::NotAllowed, "{refused}");
     assert!(
@@ -96,9 +96,9 @@ async fn a_manager_stops_at_a_level_that_it_does_not_know() {
     let cluster = Cluster::start(1).await;
     cluster.put(1, 1).await;
     let later = FeatureLevel(FeatureLevel::KNOWN.0 + 1);
-    // Whether it was told so or not: the answer comes from a group that ends.
-    let _ = cluster.group(1).propose(raise(later), LIMIT).await;
-    let why = tokio::time::timeout(LIMIT, cluster.group(1).failed()).await;
+    // The result does not matter, because the group stops while it responds.
+    let _ = cluster.group(1).propose(raise(later), TIMEOUT).await;
+    let why = tokio::time::timeout(TIMEOUT, cluster.group(1).failed()).await;
     let why = why.expect("it stops");
     assert!(
         why.contains("start the version of the other managers"),

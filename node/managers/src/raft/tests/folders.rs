@@ -1,6 +1,6 @@
-//! Folders that were emptied, are new, or belong to a manager that was removed: who may take part with which.
+//! Admission of data directories that are wiped, new, or belong to a removed manager.
 
-use super::LIMIT;
+use super::TIMEOUT;
 use super::group::{Cluster, until};
 use crate::raft::admission::Participation;
 use crate::raft::{Exclusion, Group, StartError};
@@ -16,15 +16,16 @@ fn exclusion(cluster: &Cluster, id: u64) -> Option<Exclusion> {
     cluster.group(id).exclusion().borrow().clone()
 }
 
-/// With the one that was away it would be a majority.
+/// The wiped manager and the one that was down would form a majority.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_emptied_manager_makes_no_majority_that_forgot() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     let (away, emptied) = (others[0], others[1]);
-    let admission = |id| cluster.group(id).identity().admission();
-    let bound = |of: u64| (1..=3).all(|at| admission(at).folder_of(of) == admission(of).folder());
+    let admission = |id| cluster.group(id).admission();
+    let bound =
+        |of: u64| (1..=3).all(|at| admission(at).bound_dir_id(of) == admission(of).dir_id());
     until("all know all folders", || (1..=3).all(bound)).await;
     cluster.kill(away).await;
     cluster.put(leader, 1).await;
@@ -34,10 +35,10 @@ async fn an_emptied_manager_makes_no_majority_that_forgot() {
     empty(&mut cluster, emptied);
     cluster.restart(emptied).await;
     cluster.restart(away).await;
-    let part = |cluster: &Cluster| cluster.group(emptied).identity().admission().part();
-    // By the one that was away, which may know its old folder.
-    let told = || part(&cluster) == Participation::Late || exclusion(&cluster, emptied).is_some();
-    until("it learns that the group exists", told).await;
+    let part = |cluster: &Cluster| cluster.group(emptied).admission().part();
+    // It learns that from the manager that was down, which may know its old directory id.
+    let knows = || part(&cluster) == Participation::Late || exclusion(&cluster, emptied).is_some();
+    until("it learns that the group exists", knows).await;
     let alone = cluster.group(away).read(std::time::Duration::from_secs(1));
     assert!(alone.await.is_err(), "no majority");
 
@@ -51,7 +52,7 @@ async fn an_emptied_manager_makes_no_majority_that_forgot() {
     assert!(!part(&cluster).votes(), "it never took part");
 }
 
-/// Its configuration names nobody but itself.
+/// The first manager's configuration names no other manager.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_emptied_first_manager_founds_no_second_cluster() {
     let mut cluster = Cluster::start(1).await;
@@ -59,7 +60,7 @@ async fn an_emptied_first_manager_founds_no_second_cluster() {
         let listener = cluster.prepare(id).await;
         cluster.run(id, listener).await;
         let node = cluster.node(id);
-        let added = cluster.group(1).add_manager(id, node, LIMIT).await;
+        let added = cluster.group(1).add_manager(id, node, TIMEOUT).await;
         added.unwrap();
     }
     cluster.put(1, 1).await;
@@ -95,13 +96,13 @@ async fn two_of_three_found_the_group_and_let_the_third_in() {
     let leader = cluster.leader().await;
     cluster.put(leader, 1).await;
     assert!(cluster.node(3).internal_address == address.to_string());
-    // Its first start had another list, which somebody has corrected.
+    // Its first start had another list, which the operator has corrected.
     let mut mistyped = cluster.config(3, cluster.folders[&3].path());
     mistyped.initial_managers.insert(1, cluster.node(2));
-    Group::start(mistyped).await.unwrap().stop(LIMIT).await;
+    Group::start(mistyped).await.unwrap().stop(TIMEOUT).await;
     cluster.restart(3).await;
     assert!(cluster.has(3, 1).await);
-    // It counts: the other two are not needed both.
+    // The third manager votes, so the group survives the loss of another one.
     cluster.kill(leader).await;
     let second = cluster.leader().await;
     cluster.put(second, 2).await;
@@ -112,7 +113,7 @@ async fn a_removed_manager_knows_it_and_does_not_start_again() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let gone = cluster.other_than(leader);
-    let removed = cluster.group(leader).remove_manager(gone, LIMIT).await;
+    let removed = cluster.group(leader).remove_manager(gone, TIMEOUT).await;
     removed.unwrap();
     until("it knows", || exclusion(&cluster, gone).is_some()).await;
     let Some(Exclusion::Removed(why)) = exclusion(&cluster, gone) else {
@@ -122,9 +123,9 @@ async fn a_removed_manager_knows_it_and_does_not_start_again() {
         why.contains(&cluster.node(leader).internal_address),
         "{why}"
     );
-    let asked = cluster.group(gone).managers_now(LIMIT).await;
-    assert_eq!(asked.unwrap_err().reason, Reason::Stopping);
-    let listed = cluster.group(leader).managers_now(LIMIT).await.unwrap();
+    let listed = cluster.group(gone).managers_now(TIMEOUT).await;
+    assert_eq!(listed.unwrap_err().reason, Reason::Stopping);
+    let listed = cluster.group(leader).managers_now(TIMEOUT).await.unwrap();
     assert!(listed.iter().all(|manager| manager.id != gone));
 
     cluster.kill(gone).await;

@@ -1,6 +1,6 @@
 //! Groups of managers in one process, over loopback: elections, crashes, snapshots, changes of members, reads.
 
-use super::{LIMIT, bind, copy_folder};
+use super::{TIMEOUT, bind, copy_folder};
 use crate::raft::server::dispatch;
 use crate::raft::{Group, GroupConfig, ManagerNode, RaftServer, RaftSettings};
 use openraft::async_runtime::WatchReceiver;
@@ -52,16 +52,16 @@ impl Running {
         }
     }
 
-    /// Nothing is handed over and nobody is told.
+    /// Stops the manager without a leadership transfer.
     pub(super) async fn kill(self) {
-        self.group.stop(LIMIT).await;
+        self.group.stop(TIMEOUT).await;
         drop(self.shut);
         drop(self.group);
-        let _ = tokio::time::timeout(LIMIT, self.served).await;
+        let _ = tokio::time::timeout(TIMEOUT, self.served).await;
     }
 }
 
-/// Managers 1 to n with their folders and addresses; those that run are in `running`.
+/// Managers 1 to n, with their data directories and addresses.
 pub(super) struct Cluster {
     pub(super) folders: BTreeMap<u64, Arc<TempDir>>,
     initial: BTreeMap<u64, ManagerNode>,
@@ -104,7 +104,7 @@ impl Cluster {
         cluster
     }
 
-    /// As its first leader does: a manager that its configuration names alone lets nobody call it before.
+    /// Founds the cluster as its first leader would. Until then a sole initial manager rejects all calls.
     async fn found(&self) {
         let cluster = ClusterId(rand::random());
         let command = Command::Found { cluster };
@@ -112,11 +112,11 @@ impl Cluster {
             command,
             ..bind(1_000_000, "", "")
         };
-        let founded = self.group(self.leader().await).propose(command, LIMIT);
+        let founded = self.group(self.leader().await).propose(command, TIMEOUT);
         founded.await.unwrap().unwrap();
     }
 
-    /// A folder and a port for one more manager.
+    /// Creates a data directory and a port for one more manager.
     pub(super) async fn prepare(&mut self, id: u64) -> TcpListener {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         self.addresses
@@ -166,7 +166,7 @@ impl Cluster {
         self.run(id, listener).await;
     }
 
-    /// Where nobody knows it to be.
+    /// Restarts the manager at an address that the group does not know.
     pub(super) async fn restart_elsewhere(&mut self, id: u64) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -174,7 +174,7 @@ impl Cluster {
         self.run(id, listener).await;
     }
 
-    /// All managers, which got other addresses: their configurations say them.
+    /// Restarts all managers at new addresses, which their configurations list.
     pub(super) async fn restart_all_elsewhere(&mut self) {
         let ids: Vec<u64> = self.folders.keys().copied().collect();
         let mut listeners = Vec::new();
@@ -207,7 +207,7 @@ impl Cluster {
                     return *id;
                 }
             }
-            assert!(start.elapsed() < LIMIT, "no leader");
+            assert!(start.elapsed() < TIMEOUT, "no leader");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
@@ -220,14 +220,14 @@ impl Cluster {
         let name = format!("n{sequence}");
         let answer = self
             .group(at)
-            .propose(bind(sequence, &name, "e"), LIMIT)
+            .propose(bind(sequence, &name, "e"), TIMEOUT)
             .await
             .unwrap();
         assert!(matches!(answer, Ok(Answer::Done { .. })), "{answer:?}");
     }
 
     pub(super) async fn has(&self, at: u64, sequence: u64) -> bool {
-        let view = self.group(at).read(LIMIT).await.unwrap();
+        let view = self.group(at).read(TIMEOUT).await.unwrap();
         view.look(|tables| tables.binding(&format!("n{sequence}")).is_some())
     }
 }
@@ -235,7 +235,7 @@ impl Cluster {
 pub(super) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let start = Instant::now();
     while !holds() {
-        assert!(start.elapsed() < LIMIT, "{what}");
+        assert!(start.elapsed() < TIMEOUT, "{what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -268,7 +268,7 @@ async fn a_crash_at_any_moment_loses_nothing_acknowledged() {
                 for later in 0..20 {
                     let id = 1_000 * sequence + later;
                     group
-                        .propose(bind(id, "later", &format!("{id}")), LIMIT)
+                        .propose(bind(id, "later", &format!("{id}")), TIMEOUT)
                         .await
                         .unwrap()
                         .unwrap();
@@ -282,16 +282,16 @@ async fn a_crash_at_any_moment_loses_nothing_acknowledged() {
     }
     for (sequence, copy) in copies {
         let group = Group::start(cluster.config(1, copy.path())).await.unwrap();
-        let view = group.read(LIMIT).await.unwrap();
+        let view = group.read(TIMEOUT).await.unwrap();
         let all =
             view.look(|tables| (1..=sequence).all(|n| tables.binding(&format!("n{n}")).is_some()));
         assert!(all, "the copy made after {sequence}");
-        group.stop(LIMIT).await;
+        group.stop(TIMEOUT).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_managers_go_on_without_their_leader_and_take_it_back() {
+async fn three_managers_continue_without_their_leader_and_take_it_back() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     cluster.put(cluster.other_than(leader), 1).await;
@@ -311,7 +311,7 @@ async fn three_managers_go_on_without_their_leader_and_take_it_back() {
     );
 }
 
-/// What its log holds may be committed or not: alone it cannot know, and so answers nothing.
+/// A lone manager cannot know whether its log is committed, so it serves nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_answered_before_the_tables_are_recovered() {
     let mut cluster = Cluster::start(3).await;
@@ -354,7 +354,7 @@ async fn a_minority_acknowledges_nothing() {
     let start = Instant::now();
     while alone.acknowledged().await.is_some() {
         assert!(
-            start.elapsed() < LIMIT,
+            start.elapsed() < TIMEOUT,
             "a leader without a quorum may grant nothing"
         );
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -386,24 +386,24 @@ async fn a_follower_reads_what_was_just_acknowledged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_runs_once_whoever_is_asked_again() {
+async fn a_command_runs_once_whichever_manager_gets_the_retry() {
     let cluster = Cluster::start(3).await;
-    // What the leader writes by itself when the group is founded.
+    // The leader writes these bindings by itself after the founding.
     let folders = |tables: &Tables| tables.bindings("understudy/folders").count();
     let leader = cluster.leader().await;
     until("the managers' folders are bound", || {
-        cluster.group(leader).view().look(folders) == 3
+        cluster.group(leader).view.look(folders) == 3
     })
     .await;
     let envelope = bind(1, "a", "e");
     let first = cluster
         .group(1)
-        .propose(envelope.clone(), LIMIT)
+        .propose(envelope.clone(), TIMEOUT)
         .await
         .unwrap();
     let revision = cluster
         .group(1)
-        .read(LIMIT)
+        .read(TIMEOUT)
         .await
         .unwrap()
         .look(|tables| tables.revision());
@@ -411,7 +411,7 @@ async fn a_command_runs_once_whoever_is_asked_again() {
         assert_eq!(
             cluster
                 .group(id)
-                .propose(envelope.clone(), LIMIT)
+                .propose(envelope.clone(), TIMEOUT)
                 .await
                 .unwrap(),
             first
@@ -419,7 +419,7 @@ async fn a_command_runs_once_whoever_is_asked_again() {
     }
     let after = cluster
         .group(2)
-        .read(LIMIT)
+        .read(TIMEOUT)
         .await
         .unwrap()
         .look(|tables| tables.revision());
@@ -435,7 +435,7 @@ async fn a_log_of_few_large_entries_is_compacted_by_its_bytes() {
     };
     let mut cluster = Cluster::start_with(1, raft).await;
     let kept = |group: &Group| {
-        let metrics = group.raft().metrics();
+        let metrics = group.raft.metrics();
         let metrics = metrics.borrow_watched();
         metrics.last_log_index.unwrap() - metrics.purged.map_or(0, |id| id.index)
     };
@@ -443,7 +443,7 @@ async fn a_log_of_few_large_entries_is_compacted_by_its_bytes() {
     for round in [100, 200] {
         for sequence in round..round + 40 {
             let large = bind(sequence, "name", &"e".repeat(1_000));
-            let bound = cluster.group(1).propose(large, LIMIT).await;
+            let bound = cluster.group(1).propose(large, TIMEOUT).await;
             bound.unwrap().unwrap();
         }
         until("the log is short", || kept(cluster.group(1)) < 20).await;
@@ -499,12 +499,12 @@ async fn managers_are_added_and_removed_and_an_id_is_never_used_again() {
     let asked = cluster.other_than(leader);
     cluster
         .group(asked)
-        .add_manager(4, node.clone(), LIMIT)
+        .add_manager(4, node.clone(), TIMEOUT)
         .await
         .unwrap();
     cluster
         .group(asked)
-        .add_manager(4, node.clone(), LIMIT)
+        .add_manager(4, node.clone(), TIMEOUT)
         .await
         .unwrap();
     assert!(cluster.has(4, 1).await);
@@ -512,11 +512,11 @@ async fn managers_are_added_and_removed_and_an_id_is_never_used_again() {
     let leader = cluster.leader().await;
     let name = format!("{MANAGER_BINDINGS}{leader}");
     let announced = bind(9, &name, "127.0.0.1:7420");
-    let bound = cluster.group(leader).propose(announced, LIMIT).await;
+    let bound = cluster.group(leader).propose(announced, TIMEOUT).await;
     bound.unwrap().unwrap();
     cluster
         .group(4)
-        .remove_manager(leader, LIMIT)
+        .remove_manager(leader, TIMEOUT)
         .await
         .unwrap();
     cluster.kill(leader).await;
@@ -530,17 +530,17 @@ async fn managers_are_added_and_removed_and_an_id_is_never_used_again() {
         .collect();
     assert_eq!(left.len(), 3, "{left:?}");
     assert!(!left.contains(&leader));
-    let view = cluster.group(second).read(LIMIT).await.unwrap();
+    let view = cluster.group(second).read(TIMEOUT).await.unwrap();
     assert!(view.look(|tables| tables.binding(&name).is_none()));
     let follower = cluster.group(cluster.other_than(second));
-    follower.remove_manager(leader, LIMIT).await.unwrap();
+    follower.remove_manager(leader, TIMEOUT).await.unwrap();
     for unknown in [0, 99] {
-        let refused = follower.remove_manager(unknown, LIMIT).await.unwrap_err();
+        let refused = follower.remove_manager(unknown, TIMEOUT).await.unwrap_err();
         assert_eq!(refused.reason, Reason::NotFound, "{refused}");
     }
     let again = cluster
         .group(second)
-        .add_manager(leader, cluster.node(leader), LIMIT)
+        .add_manager(leader, cluster.node(leader), TIMEOUT)
         .await;
     assert_eq!(
         again.map_err(|failure| failure.reason),
@@ -554,7 +554,7 @@ async fn a_clean_stop_hands_leadership_over() {
     let leader = cluster.leader().await;
     let group = cluster.group(leader).clone();
     let term = group.acknowledged().await.unwrap();
-    group.transfer_leadership(LIMIT).await.unwrap();
+    group.transfer_leadership(TIMEOUT).await.unwrap();
     assert_eq!(
         group.acknowledged().await,
         None,
@@ -577,7 +577,7 @@ async fn a_clean_stop_hands_leadership_over() {
         .group
         .transfer_and_stop(Duration::from_secs(5))
         .await;
-    // openraft would tell the call that it cannot take as an error.
+    // openraft would log a call to a stopped instance as an error.
     let offered = RaftRequest {
         kind: Kind::TransferLeader.into(),
         ..RaftRequest::default()
@@ -592,8 +592,8 @@ async fn a_clean_stop_hands_leadership_over() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_manager_that_is_alone_leads_again_at_once_however_long_its_timeouts_are() {
     let raft = RaftSettings {
-        election_timeout_min: 2 * LIMIT,
-        election_timeout_max: 4 * LIMIT,
+        election_timeout_min: 2 * TIMEOUT,
+        election_timeout_max: 4 * TIMEOUT,
         ..RaftSettings::default()
     };
     let mut cluster = Cluster::start_with(1, raft).await;

@@ -1,7 +1,7 @@
-//! Who may join and leave: what answers at an address, who votes when, and changes that somebody left half done.
+//! Membership changes: verifying a new manager, promoting it, and finishing interrupted changes.
 
 use super::group::{Cluster, Running, until};
-use super::{LIMIT, bind};
+use super::{TIMEOUT, bind};
 use crate::raft::{GroupConfig, ManagerNode};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{EntryPayload, Membership};
@@ -24,7 +24,7 @@ fn voters(cluster: &Cluster, at: u64) -> Vec<u64> {
 }
 
 async fn refused(cluster: &Cluster, id: u64, node: ManagerNode) -> String {
-    let failure = cluster.group(1).add_manager(id, node, LIMIT).await;
+    let failure = cluster.group(1).add_manager(id, node, TIMEOUT).await;
     let failure = failure.unwrap_err();
     assert_eq!(failure.reason, Reason::NotAllowed, "{failure}");
     assert_eq!(voters(cluster, 1), [1], "nothing was changed: {failure}");
@@ -55,7 +55,7 @@ async fn only_the_manager_that_was_meant_can_join() {
     let why = refused(&cluster, 2, at(&waiting)).await;
     assert!(why.contains("manager 3 answers"), "{why}");
 
-    // Started with an initial list: it founds a cluster of its own.
+    // A manager that starts with an initial list founds its own cluster.
     let listener = cluster.prepare(2).await;
     let address = cluster.node(2).internal_address;
     let alone = GroupConfig {
@@ -70,44 +70,45 @@ async fn only_the_manager_that_was_meant_can_join() {
     cluster.put(1, 2).await;
     cluster
         .group(1)
-        .add_manager(3, at(&waiting), LIMIT)
+        .add_manager(3, at(&waiting), TIMEOUT)
         .await
         .unwrap();
     assert_eq!(voters(&cluster, 1), [1, 3]);
     assert!(cluster.has(3, 2).await);
 }
 
-/// It answers who it is, and takes no entry of the log.
+/// The new manager answers greetings, but accepts no log entry.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_manager_that_does_not_catch_up_never_votes_and_may_try_again() {
     let mut cluster = Cluster::start(1).await;
     let listener = cluster.prepare(2).await;
     cluster.run(2, listener).await;
     let node = at(&cluster.node(2).internal_address);
-    cluster.group(2).raft().shutdown().await.unwrap();
-    let stalled = |cluster: &Cluster, limit| cluster.group(1).changes().set_stalled_after(limit);
+    cluster.group(2).raft.shutdown().await.unwrap();
+    let stalled =
+        |cluster: &Cluster, limit| cluster.group(1).changes.steps.set_stall_timeout(limit);
     stalled(&cluster, Duration::from_millis(300));
     let why = refused(&cluster, 2, node.clone()).await;
-    assert!(why.contains("taken back"), "{why}");
+    assert!(why.contains("removed again"), "{why}");
     assert_eq!(cluster.group(1).managers().len(), 1);
     cluster.put(1, 1).await;
 
     cluster.kill(2).await;
     cluster.restart(2).await;
-    stalled(&cluster, LIMIT);
-    let added = cluster.group(1).add_manager(2, node, LIMIT).await;
+    stalled(&cluster, TIMEOUT);
+    let added = cluster.group(1).add_manager(2, node, TIMEOUT).await;
     added.unwrap();
     assert!(cluster.has(2, 1).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_goes_on_when_nobody_waits_for_it() {
+async fn a_change_continues_when_no_caller_waits_for_it() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let listener = cluster.prepare(4).await;
     let node = at(&cluster.node(4).internal_address);
     let soon = Duration::from_millis(50);
-    // Its process starts only now: until then the command could but wait.
+    // The manager is not running yet, so the request can only time out.
     let failure = cluster
         .group(leader)
         .add_manager(4, node.clone(), soon)
@@ -116,8 +117,8 @@ async fn a_change_goes_on_when_nobody_waits_for_it() {
     assert_eq!(failure.applied, Applied::Unknown, "{failure}");
     cluster.run(4, listener).await;
     until("it votes", || voters(&cluster, leader).contains(&4)).await;
-    // Asked again, it is done.
-    let again = cluster.group(leader).add_manager(4, node, LIMIT).await;
+    // A retry succeeds.
+    let again = cluster.group(leader).add_manager(4, node, TIMEOUT).await;
     again.unwrap();
 }
 
@@ -128,7 +129,7 @@ async fn a_leader_finishes_what_it_finds_half_done() {
     let listener = cluster.prepare(4).await;
     cluster.run(4, listener).await;
     let node = cluster.node(4);
-    let raft = cluster.group(leader).raft();
+    let raft = &cluster.group(leader).raft;
     raft.add_learner(4, node, false).await.unwrap();
     until("the learner votes", || {
         voters(&cluster, leader).contains(&4)
@@ -142,7 +143,7 @@ async fn a_leader_finishes_what_it_finds_half_done() {
     .await;
 }
 
-/// Writes the first half of a removal, and tells whose.
+/// Writes the joint configuration of a removal, and returns the id of the manager being removed.
 async fn leave_half_removed(cluster: &Cluster, whose: impl Fn(u64) -> u64) -> u64 {
     let all = cluster.running.keys().copied();
     let all: BTreeSet<u64> = all.collect();
@@ -153,7 +154,7 @@ async fn leave_half_removed(cluster: &Cluster, whose: impl Fn(u64) -> u64) -> u6
         let gone = whose(leader);
         let left = all.iter().copied().filter(|id| *id != gone).collect();
         let joint = Membership::new(vec![all.clone(), left], nodes.clone()).unwrap();
-        let raft = cluster.group(leader).raft();
+        let raft = &cluster.group(leader).raft;
         match raft.append_membership(joint, EntryPayload::Blank, []).await {
             Ok(_) => return gone,
             Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
@@ -162,12 +163,12 @@ async fn leave_half_removed(cluster: &Cluster, whose: impl Fn(u64) -> u64) -> u6
 }
 
 fn has_one_configuration(cluster: &Cluster, id: u64) -> bool {
-    let metrics = cluster.group(id).raft().metrics();
+    let metrics = cluster.group(id).raft.metrics();
     let members = metrics.borrow_watched().membership_config.clone();
     members.membership().get_joint_config().len() == 1
 }
 
-/// Whoever began to remove it is gone, and it was elected.
+/// The manager was elected after the leader that began its removal was lost.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_manager_that_is_being_removed_lets_another_one_lead() {
     let cluster = Cluster::start(3).await;
@@ -185,7 +186,7 @@ async fn a_manager_that_is_being_removed_lets_another_one_lead() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_is_removed_whom_the_majority_needs() {
+async fn a_voter_that_the_quorum_needs_is_not_removed() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     cluster.put(leader, 1).await;
@@ -193,27 +194,27 @@ async fn nobody_is_removed_whom_the_majority_needs() {
     let (down, up) = (others[0], others[1]);
     cluster.kill(down).await;
     let group = cluster.group(leader);
-    let failure: Failure = group.remove_manager(up, LIMIT).await.unwrap_err();
+    let failure: Failure = group.remove_manager(up, TIMEOUT).await.unwrap_err();
     assert_eq!(failure.reason, Reason::NotAllowed, "{failure}");
     let silent = cluster.node(down).internal_address;
     assert!(failure.message.contains(&silent), "{failure}");
     cluster.put(leader, 2).await;
 
-    group.remove_manager(down, LIMIT).await.unwrap();
-    group.remove_manager(up, LIMIT).await.unwrap();
+    group.remove_manager(down, TIMEOUT).await.unwrap();
+    group.remove_manager(up, TIMEOUT).await.unwrap();
     cluster.put(leader, 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manager_that_is_reached_elsewhere_is_added_again_with_its_folder() {
+async fn a_manager_that_is_reached_elsewhere_is_added_again_with_its_directory() {
     for size in [1, 3] {
         let mut cluster = Cluster::start(size).await;
         let leader = cluster.leader().await;
         cluster.put(leader, 1).await;
         let moved = (1..=size).find(|id| *id != leader).unwrap_or(leader);
         let folder_is_known = || {
-            let admission = cluster.group(leader).identity().admission();
-            !admission.folder_of(moved).is_empty()
+            let admission = cluster.group(leader).admission();
+            !admission.bound_dir_id(moved).is_empty()
         };
         until("its folder is known", folder_is_known).await;
         let before = cluster.node(moved).internal_address;
@@ -224,7 +225,7 @@ async fn a_manager_that_is_reached_elsewhere_is_added_again_with_its_folder() {
         assert_ne!(node.internal_address, before);
         let added = cluster
             .group(leader)
-            .add_manager(moved, node.clone(), LIMIT);
+            .add_manager(moved, node.clone(), TIMEOUT);
         added.await.unwrap();
         cluster.put(leader, 2).await;
         assert!(cluster.has(moved, 2).await);
@@ -234,7 +235,7 @@ async fn a_manager_that_is_reached_elsewhere_is_added_again_with_its_folder() {
     }
 }
 
-/// As containers do that are made anew, and the machines of another network.
+/// This happens to recreated containers, and to machines that move to another network.
 #[tokio::test(flavor = "multi_thread")]
 async fn managers_that_all_got_other_addresses_find_each_other() {
     for size in [1, 3] {
@@ -266,17 +267,17 @@ async fn each_of_many_added_managers_votes_while_others_write() {
     let first = cluster.group(1).clone();
     let writing = tokio::spawn(async move {
         for sequence in 2_000_000.. {
-            let _ = first.propose(bind(sequence, "busy", "e"), LIMIT).await;
+            let _ = first.propose(bind(sequence, "busy", "e"), TIMEOUT).await;
         }
     });
     for id in 2..12 {
         let listener = cluster.prepare(id).await;
         cluster.run(id, listener).await;
-        let added = cluster.group(1).add_manager(id, cluster.node(id), LIMIT);
+        let added = cluster.group(1).add_manager(id, cluster.node(id), TIMEOUT);
         added.await.unwrap();
-        let managers = cluster.group(1).managers_now(LIMIT).await.unwrap();
+        let managers = cluster.group(1).managers_now(TIMEOUT).await.unwrap();
         assert!(managers.iter().any(|it| it.id == id && it.voter));
-        cluster.group(1).remove_manager(id, LIMIT).await.unwrap();
+        cluster.group(1).remove_manager(id, TIMEOUT).await.unwrap();
         cluster.kill(id).await;
     }
     writing.abort();

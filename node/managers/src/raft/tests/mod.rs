@@ -17,7 +17,7 @@ use understudy_proto::{ClientId, RequestId, Sequence};
 use understudy_protocol::tables::{Command, Envelope};
 
 /// No test waits that long unless something is broken.
-pub(super) const LIMIT: Duration = Duration::from_secs(30);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A command that leaves a trace which is easy to find: a binding.
 pub(super) fn bind(sequence: u64, name: &str, endpoint: &str) -> Envelope {
@@ -35,19 +35,19 @@ pub(super) fn bind(sequence: u64, name: &str, endpoint: &str) -> Envelope {
     }
 }
 
-/// What a crash would leave: the files as they are at this moment.
+/// Copies the files as they are at this moment, as a crash would leave them.
 pub(super) fn copy_folder(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     let items = std::fs::read_dir(from).unwrap();
     let mut items: Vec<_> = items.map(|item| item.unwrap()).collect();
-    // The note of what is durable is never ahead of the disk, so it is not to be newer than the rest.
+    // The recorded durable position is never ahead of the log, so it is copied first.
     items.sort_by_key(|item| item.file_name() != "REACHED");
     for item in items {
         let target = to.join(item.file_name());
         if item.file_type().unwrap().is_dir() {
             copy_folder(&item.path(), &target);
         } else if let Err(error) = std::fs::copy(item.path(), &target) {
-            // Removed meanwhile.
+            // The file was removed meanwhile.
             assert_eq!(error.kind(), std::io::ErrorKind::NotFound);
         }
     }

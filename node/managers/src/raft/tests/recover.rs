@@ -1,7 +1,7 @@
-//! The folder of a lost group as the beginning of another one.
+//! Recovery of a new group from the data directory of a lost one.
 
 use super::group::{Cluster, until};
-use super::{LIMIT, bind, copy_folder};
+use super::{TIMEOUT, bind, copy_folder};
 use crate::raft::admission::Participation;
 use crate::raft::{Group, GroupConfig, LostManager, ManagerNode, RaftSettings};
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,23 +46,23 @@ fn found() -> Envelope {
 }
 
 async fn has(group: &Group, name: &str) -> bool {
-    let view = group.read(LIMIT).await.unwrap();
+    let view = group.read(TIMEOUT).await.unwrap();
     view.look(|tables| tables.binding(name).is_some())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_manager_goes_on_alone_with_all_that_the_folder_has() {
+async fn a_new_manager_continues_alone_with_all_that_the_directory_has() {
     let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let initial = BTreeMap::from([(1, node("127.0.0.1:1"))]);
     let group = Group::start(config(1, old.path(), initial)).await.unwrap();
-    group.propose(found(), LIMIT).await.unwrap().unwrap();
+    group.propose(found(), TIMEOUT).await.unwrap().unwrap();
     group
-        .propose(bind(1, "a", "x"), LIMIT)
+        .propose(bind(1, "a", "x"), TIMEOUT)
         .await
         .unwrap()
         .unwrap();
     let term = group.acknowledged().await.unwrap();
-    group.stop(LIMIT).await;
+    group.stop(TIMEOUT).await;
     drop(group);
 
     let lost = LostManager::read(old.path(), 1).await.unwrap();
@@ -84,25 +84,25 @@ async fn a_new_manager_goes_on_alone_with_all_that_the_folder_has() {
             .await
             .unwrap();
         assert!(has(&group, "a").await);
-        // Above those of managers that were recovered from the same folder before.
+        // The term is above those of earlier recoveries from the same directory.
         assert!(group.acknowledged().await.unwrap() > term + now);
         let members: Vec<u64> = group.managers().iter().map(|manager| manager.id).collect();
         assert_eq!(members, [4]);
-        let written = group.propose(bind(sequence, "b", "x"), LIMIT).await;
+        let written = group.propose(bind(sequence, "b", "x"), TIMEOUT).await;
         written.unwrap().unwrap();
-        group.stop(LIMIT).await;
+        group.stop(TIMEOUT).await;
     }
     let other = Group::start(config(1, new.path(), BTreeMap::new())).await;
     assert!(other.is_err(), "it belongs to the new manager");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_runs_is_found_and_nobody_is_let_in_by_being_asked() {
+async fn running_managers_are_found_and_a_probe_admits_none() {
     let mut cluster = Cluster::start(1).await;
-    let founded = cluster.group(1).propose(found(), LIMIT).await;
+    let founded = cluster.group(1).propose(found(), TIMEOUT).await;
     founded.unwrap().unwrap();
     until("it keeps the cluster's id", || {
-        cluster.group(1).identity().to_wire().len() == 32
+        cluster.group(1).identity.to_wire().len() == 32
     })
     .await;
     let copy = tempfile::tempdir().unwrap();
@@ -112,15 +112,15 @@ async fn who_runs_is_found_and_nobody_is_let_in_by_being_asked() {
     let listener = cluster.prepare(2).await;
     cluster.run(2, listener).await;
     let first = (1_u64, cluster.node(1).internal_address);
-    // An old folder does not know it.
+    // The old directory does not know manager 2.
     let heard = BTreeSet::from([(2, cluster.node(2).internal_address)]);
     let running = lost.that_run(heard.clone(), &Connector::plain()).await;
     assert_eq!(running, [first]);
-    let part = cluster.group(2).identity().admission().part();
+    let part = cluster.group(2).admission().part();
     assert_eq!(part, Participation::None, "it waits to be added");
 
     let node = cluster.node(2);
-    let added = cluster.group(1).add_manager(2, node, LIMIT).await;
+    let added = cluster.group(1).add_manager(2, node, TIMEOUT).await;
     added.unwrap();
     cluster.kill(1).await;
     let running = lost.that_run(heard.clone(), &Connector::plain()).await;
@@ -128,11 +128,11 @@ async fn who_runs_is_found_and_nobody_is_let_in_by_being_asked() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_leader_logged_without_a_majority_is_left_out() {
+async fn uncommitted_entries_are_left_out() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     for command in [found(), bind(2, "agreed", "x")] {
-        let written = cluster.group(leader).propose(command, LIMIT).await;
+        let written = cluster.group(leader).propose(command, TIMEOUT).await;
         written.unwrap().unwrap();
     }
     for other in (1..=3).filter(|id| *id != leader) {
@@ -141,7 +141,8 @@ async fn what_a_leader_logged_without_a_majority_is_left_out() {
     let alone = bind(3, "alone", "x");
     let written = cluster
         .group(leader)
-        .propose_here(alone, Duration::from_millis(200));
+        .leadership
+        .propose(alone, Duration::from_millis(200));
     assert_eq!(written.await.unwrap_err().applied, Applied::Unknown);
     cluster.kill(leader).await;
 
@@ -149,6 +150,6 @@ async fn what_a_leader_logged_without_a_majority_is_left_out() {
     let lost = lost.unwrap();
     assert!(lost.tables.binding("agreed").is_some());
     assert_eq!(lost.tables.binding("alone"), None);
-    // A young group has commands of its own under way.
+    // A new group also has commands of its own in flight.
     assert!(lost.uncommitted >= 1);
 }

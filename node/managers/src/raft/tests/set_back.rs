@@ -1,12 +1,12 @@
-//! Folders that went back to an earlier state, and what a power cut leaves of a log and its snapshot.
+//! Rolled-back data directories, and the log and snapshot that a power cut leaves.
 
 use super::group::{Cluster, until};
-use super::{LIMIT, bind, copy_folder};
+use super::{TIMEOUT, bind, copy_folder};
 use crate::raft::leader_id::Proposer;
 use crate::raft::log::Log;
 use crate::raft::snapshot::{self, Header, Snapshots};
 use crate::raft::types::{Entry, LogId, Membership, SnapshotMeta};
-use crate::raft::{Exclusion, folder};
+use crate::raft::{Exclusion, data_dir};
 use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use std::path::Path;
@@ -26,9 +26,9 @@ pub(super) fn keep(cluster: &Cluster, id: u64) -> Arc<TempDir> {
     Arc::new(kept)
 }
 
-/// Their majority elects a leader that lacks what the third one has applied.
+/// The two rolled-back managers elect a leader that lacks entries which the third has applied.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_majority_that_went_back_does_not_go_on() {
+async fn a_majority_that_was_rolled_back_does_not_continue() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     cluster.put(leader, 1).await;
@@ -56,7 +56,7 @@ async fn a_majority_that_went_back_does_not_go_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_ends_when_somebody_has_seen_later_tables() {
+async fn a_leader_ends_when_a_node_has_seen_later_tables() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let found = Envelope {
@@ -65,12 +65,12 @@ async fn a_leader_ends_when_somebody_has_seen_later_tables() {
         },
         ..bind(1_000_000, "", "")
     };
-    let founded = cluster.group(leader).propose(found, LIMIT).await;
+    let founded = cluster.group(leader).propose(found, TIMEOUT).await;
     founded.unwrap().unwrap();
     let follower = cluster.other_than(leader);
-    // It has applied all of it.
-    cluster.group(follower).read(LIMIT).await.unwrap();
-    let own = cluster.group(leader).view().look(Tables::version);
+    // After this read the follower has applied everything.
+    cluster.group(follower).read(TIMEOUT).await.unwrap();
+    let own = cluster.group(leader).view.look(Tables::version);
     let heed = |id: u64, seen: TablesVersion| {
         let group = cluster.group(id).clone();
         async move { group.heed(seen.into(), "node 7").await }
@@ -102,8 +102,8 @@ fn id(term: u64, index: u64) -> LogId {
     LogId::new(Proposer { term, node_id: 1 }, index)
 }
 
-async fn write_log(place: &Path, term: u64, last: u64) {
-    let (mut log, closed) = Log::open(&place.join("raft")).unwrap();
+async fn write_log(dir: &Path, term: u64, last: u64) {
+    let (mut log, closed) = Log::open(&dir.join("raft")).unwrap();
     let entries = (0..=last).map(|index| Entry::new_blank(id(term, index)));
     log.blocking_append(entries.collect::<Vec<_>>())
         .await
@@ -112,7 +112,7 @@ async fn write_log(place: &Path, term: u64, last: u64) {
     let _ = closed.await;
 }
 
-fn write_snapshot(place: &Path, last: LogId) {
+fn write_snapshot(dir: &Path, last: LogId) {
     let alone = openraft::Membership::new_with_defaults(vec![[1].into()], []);
     let header = Header {
         meta: SnapshotMeta {
@@ -123,25 +123,25 @@ fn write_snapshot(place: &Path, last: LogId) {
         terms: Default::default(),
     };
     let bytes = snapshot::encode(&header, &Tables::default()).unwrap();
-    let snapshots = Snapshots::open(&place.join("snapshot")).unwrap();
+    let snapshots = Snapshots::open(&dir.join("snapshot")).unwrap();
     snapshots.save(&header.meta, &bytes).unwrap();
 }
 
-/// The snapshot is on the disk before the log is cut.
+/// A snapshot is stored before the log is purged.
 #[tokio::test]
-async fn a_log_that_does_not_lead_up_to_its_snapshot_begins_anew_after_it() {
+async fn a_log_that_does_not_lead_up_to_its_snapshot_restarts_after_it() {
     let came = id(2, 5);
-    // Shorter than the snapshot, and with an end that a leader had cut off.
+    // One log is shorter than the snapshot, and the other has a tail that a leader overwrote.
     for last in [3, 9] {
-        let place = tempfile::tempdir().unwrap();
-        write_log(place.path(), 1, last).await;
-        write_snapshot(place.path(), came);
+        let dir = tempfile::tempdir().unwrap();
+        write_log(dir.path(), 1, last).await;
+        write_snapshot(dir.path(), came);
         for _ in 0..2 {
-            let folder::Opened {
+            let data_dir::Opened {
                 mut log,
                 log_closed,
                 ..
-            } = folder::open(place.path()).unwrap();
+            } = data_dir::open(dir.path()).unwrap();
             let state = log.get_log_state().await.unwrap();
             assert_eq!(state.last_purged_log_id, Some(came));
             assert_eq!(state.last_log_id, Some(came));
@@ -149,25 +149,25 @@ async fn a_log_that_does_not_lead_up_to_its_snapshot_begins_anew_after_it() {
             let _ = log_closed.await;
         }
     }
-    let place = tempfile::tempdir().unwrap();
-    write_log(place.path(), 2, 9).await;
-    write_snapshot(place.path(), came);
-    let mut log = folder::open(place.path()).unwrap().log;
+    let dir = tempfile::tempdir().unwrap();
+    write_log(dir.path(), 2, 9).await;
+    write_snapshot(dir.path(), came);
+    let mut log = data_dir::open(dir.path()).unwrap().log;
     let state = log.get_log_state().await.unwrap();
     assert_eq!(state.last_purged_log_id, None);
     assert_eq!(state.last_log_id, Some(id(2, 9)));
 }
 
 #[test]
-fn the_only_managers_folder_without_its_log_is_refused_and_left_as_it_is() {
-    let place = tempfile::tempdir().unwrap();
+fn the_only_managers_directory_without_its_log_is_refused_and_left_as_it_is() {
+    let dir = tempfile::tempdir().unwrap();
     let check = |has_cluster| {
-        let opened = folder::open(place.path()).unwrap();
-        opened.has_lost_its_log(place.path(), has_cluster, 1)
+        let opened = data_dir::open(dir.path()).unwrap();
+        opened.has_lost_its_log(dir.path(), has_cluster, 1)
     };
     assert!(!check(false).unwrap());
     check(true).unwrap_err();
-    write_snapshot(place.path(), id(2, 5));
+    write_snapshot(dir.path(), id(2, 5));
     for _ in 0..2 {
         check(false).unwrap_err();
     }

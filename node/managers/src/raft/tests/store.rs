@@ -1,4 +1,4 @@
-//! The log store and the state machine alone: openraft's published suite, and what it does not ask.
+//! The log store and the state machine alone: openraft's test suite, and cases that the suite does not cover.
 
 use super::{bind, copy_folder};
 use crate::raft::leader_id::{LeaderId, Proposer};
@@ -23,10 +23,10 @@ impl StoreBuilder<TypeConfig, Log, StateMachine, TempDir> for Stores {
     async fn build(
         &self,
     ) -> Result<(TempDir, Log, StateMachine), openraft::StorageError<TypeConfig>> {
-        let folder = tempfile::tempdir().unwrap();
-        let log = open(folder.path());
-        let machine = StateMachine::new(Snapshots::open(&folder.path().join("snapshot")).unwrap());
-        Ok((folder, log, machine))
+        let dir = tempfile::tempdir().unwrap();
+        let log = open(dir.path());
+        let machine = StateMachine::new(Snapshots::open(&dir.path().join("snapshot")).unwrap());
+        Ok((dir, log, machine))
     }
 }
 
@@ -35,8 +35,8 @@ async fn the_store_passes_the_published_suite() {
     Suite::test_all(Stores).await.unwrap();
 }
 
-fn open(folder: &Path) -> Log {
-    Log::open(&folder.join("raft")).unwrap().0
+fn open(dir: &Path) -> Log {
+    Log::open(&dir.join("raft")).unwrap().0
 }
 
 fn id(term: u64, index: u64) -> LogId {
@@ -58,18 +58,18 @@ async fn ids(log: &mut Log) -> Vec<LogId> {
     entries.iter().map(|entry| entry.log_id()).collect()
 }
 
-/// What a crash at this moment leaves, opened.
-fn after_a_crash(folder: &Path) -> (TempDir, Log) {
+/// Opens a copy of the log as a crash at this moment would leave it.
+fn after_a_crash(dir: &Path) -> (TempDir, Log) {
     let copy = tempfile::tempdir().unwrap();
-    copy_folder(folder, copy.path());
+    copy_folder(dir, copy.path());
     let log = open(copy.path());
     (copy, log)
 }
 
 #[tokio::test]
 async fn gaps_are_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut log = open(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = open(dir.path());
     log.blocking_append(entries(1, 0..=3)).await.unwrap();
     assert!(log.blocking_append(entries(1, 5..=6)).await.is_err());
     assert!(
@@ -93,12 +93,12 @@ async fn gaps_are_refused() {
 
 #[tokio::test]
 async fn a_truncation_survives_a_restart() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut log = open(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = open(dir.path());
     log.blocking_append(entries(1, 0..=9)).await.unwrap();
     log.truncate_after(Some(id(1, 4))).await.unwrap();
     log.blocking_append(entries(2, 5..=6)).await.unwrap();
-    let (_copy, mut again) = after_a_crash(folder.path());
+    let (_copy, mut again) = after_a_crash(dir.path());
     let expected: Vec<LogId> = (0..=4)
         .map(|i| id(1, i))
         .chain((5..=6).map(|i| id(2, i)))
@@ -117,15 +117,15 @@ async fn a_truncation_survives_a_restart() {
 
 #[tokio::test]
 async fn a_vote_between_appends_is_kept_with_what_was_before_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut log = open(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = open(dir.path());
     log.blocking_append(entries(1, 0..=1)).await.unwrap();
     log.save_vote(&vote(2)).await.unwrap();
-    let (_first, mut crashed) = after_a_crash(folder.path());
+    let (_first, mut crashed) = after_a_crash(dir.path());
     log.blocking_append(entries(2, 2..=3)).await.unwrap();
     log.save_vote(&vote(3)).await.unwrap();
     log.save_committed(Some(id(2, 3))).await.unwrap();
-    let (_second, mut later) = after_a_crash(folder.path());
+    let (_second, mut later) = after_a_crash(dir.path());
 
     assert_eq!(crashed.read_vote().await.unwrap(), Some(vote(2)));
     assert_eq!(ids(&mut crashed).await.len(), 2);
@@ -137,11 +137,11 @@ async fn a_vote_between_appends_is_kept_with_what_was_before_it() {
 
 #[tokio::test]
 async fn a_purge_survives_a_restart_also_past_the_end() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut log = open(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = open(dir.path());
     log.blocking_append(entries(1, 0..=9)).await.unwrap();
     log.purge(id(1, 5)).await.unwrap();
-    let (_copy, mut again) = after_a_crash(folder.path());
+    let (_copy, mut again) = after_a_crash(dir.path());
     let state = again.get_log_state().await.unwrap();
     assert_eq!(
         (state.last_purged_log_id, state.last_log_id),
@@ -160,21 +160,21 @@ async fn a_purge_survives_a_restart_also_past_the_end() {
 /// A snapshot of a later term may end before entries of an earlier one.
 #[tokio::test]
 async fn a_purge_in_a_later_term_leaves_what_lies_behind_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut log = open(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = open(dir.path());
     log.blocking_append(entries(1, 0..=9)).await.unwrap();
     log.purge(id(2, 5)).await.unwrap();
     let state = log.get_log_state().await.unwrap();
     assert_eq!(state.last_log_id, Some(id(1, 9)));
     log.blocking_append(entries(2, 10..=10)).await.unwrap();
-    let (_copy, mut again) = after_a_crash(folder.path());
+    let (_copy, mut again) = after_a_crash(dir.path());
     assert_eq!(ids(&mut again).await.len(), 5);
 }
 
 #[tokio::test]
-async fn what_is_read_for_a_message_ends_where_it_is_large_enough() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut log = open(folder.path());
+async fn a_read_for_a_message_stops_at_the_byte_limit() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = open(dir.path());
     let sized = |index: u64, bytes: usize| Entry {
         log_id: id(1, index),
         payload: EntryPayload::Normal(Proposal(bind(index, "n", &"e".repeat(bytes)))),
@@ -204,9 +204,9 @@ async fn what_is_read_for_a_message_ends_where_it_is_large_enough() {
     assert_eq!(all, [1, 2, 3, 4, 5], "all, part by part");
 }
 
-/// RocksDB's own log of what was written.
-fn write_ahead_log(folder: &Path) -> PathBuf {
-    let files = std::fs::read_dir(folder.join("raft")).unwrap();
+/// Returns the path of RocksDB's newest write-ahead log.
+fn write_ahead_log(dir: &Path) -> PathBuf {
+    let files = std::fs::read_dir(dir.join("raft")).unwrap();
     let logs = files.map(|file| file.unwrap().path());
     let mut logs: Vec<PathBuf> = logs
         .filter(|path| path.extension().is_some_and(|e| e == "log"))
@@ -215,10 +215,10 @@ fn write_ahead_log(folder: &Path) -> PathBuf {
     logs.pop().unwrap()
 }
 
-/// A copy of the log's folder whose write-ahead log was changed behind our back.
-fn damaged(folder: &Path, change: impl FnOnce(&mut Vec<u8>)) -> TempDir {
+/// Returns a copy of the directory with a modified write-ahead log.
+fn damaged(dir: &Path, change: impl FnOnce(&mut Vec<u8>)) -> TempDir {
     let copy = tempfile::tempdir().unwrap();
-    copy_folder(folder, copy.path());
+    copy_folder(dir, copy.path());
     let path = write_ahead_log(copy.path());
     let mut bytes = std::fs::read(&path).unwrap();
     change(&mut bytes);
@@ -228,23 +228,23 @@ fn damaged(folder: &Path, change: impl FnOnce(&mut Vec<u8>)) -> TempDir {
 
 #[tokio::test]
 async fn after_a_power_cut_only_what_was_not_synced_is_gone() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut log = open(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = open(dir.path());
     for index in 0..=9 {
         log.blocking_append(entries(1, index..=index))
             .await
             .unwrap();
     }
-    let noted = std::fs::read(folder.path().join("raft/REACHED")).unwrap();
-    let synced = std::fs::read(write_ahead_log(folder.path())).unwrap().len();
-    // Several pages in one write, of which no sync had ended yet.
+    let noted = std::fs::read(dir.path().join("raft/REACHED")).unwrap();
+    let synced = std::fs::read(write_ahead_log(dir.path())).unwrap().len();
+    // This write spans several pages, and the copies below pretend that its sync never finished.
     log.blocking_append(entries(1, 10..=999)).await.unwrap();
     let before_the_sync = |change: &dyn Fn(&mut Vec<u8>)| {
-        let copy = damaged(folder.path(), change);
+        let copy = damaged(dir.path(), change);
         std::fs::write(copy.path().join("raft/REACHED"), &noted).unwrap();
         copy
     };
-    let whole = std::fs::read(write_ahead_log(folder.path())).unwrap().len();
+    let whole = std::fs::read(write_ahead_log(dir.path())).unwrap().len();
     assert!(whole > synced + 4 * 4096);
 
     let later_page = synced / 4096 * 4096 + 4096;
@@ -272,35 +272,35 @@ async fn after_a_power_cut_only_what_was_not_synced_is_gone() {
 
 #[tokio::test]
 async fn a_log_that_lost_its_durable_end_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut log = open(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = open(dir.path());
     log.blocking_append(entries(1, 0..=0)).await.unwrap();
     log.blocking_append(entries(1, 1..=9)).await.unwrap();
-    let short = damaged(folder.path(), |bytes| bytes.truncate(bytes.len() - 5));
+    let short = damaged(dir.path(), |bytes| bytes.truncate(bytes.len() - 5));
     assert!(Log::open(&short.path().join("raft")).is_err());
 }
 
 #[tokio::test]
-async fn the_folder_can_be_opened_again_once_the_last_handle_is_gone() {
-    let folder = tempfile::tempdir().unwrap();
-    let (log, closed) = Log::open(&folder.path().join("raft")).unwrap();
+async fn the_directory_can_be_opened_again_once_the_last_handle_is_gone() {
+    let dir = tempfile::tempdir().unwrap();
+    let (log, closed) = Log::open(&dir.path().join("raft")).unwrap();
     let reader = log.clone();
     assert!(
-        Log::open(&folder.path().join("raft")).is_err(),
+        Log::open(&dir.path().join("raft")).is_err(),
         "one process, one handle"
     );
     drop(log);
     drop(reader);
     closed.await.unwrap();
-    open(folder.path());
+    open(dir.path());
 }
 
 #[tokio::test]
-async fn a_log_takes_the_room_of_what_was_written() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut log = open(folder.path());
+async fn a_log_takes_no_preallocated_space() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = open(dir.path());
     log.blocking_append(entries(1, 0..=99)).await.unwrap();
-    let files = std::fs::read_dir(folder.path().join("raft")).unwrap();
+    let files = std::fs::read_dir(dir.path().join("raft")).unwrap();
     let blocks = files.map(|file| file.unwrap().metadata().unwrap().blocks());
     let taken = blocks.sum::<u64>() * 512;
     assert!(taken < 1 << 20, "{taken} bytes for a hundred entries");

@@ -1,13 +1,13 @@
-//! One manager of several that has forgotten what it acknowledged: it sits out, and the others take it in again.
+//! Readmission of one manager that has lost entries which it acknowledged.
 
-use super::LIMIT;
+use super::TIMEOUT;
 use super::group::{Cluster, until};
 use super::set_back::{exclusion, keep};
 use crate::raft::admission::Admission;
 use crate::raft::leader_id::LeaderId;
 use crate::raft::server::dispatch;
 use crate::raft::types::{TypeConfig, Vote};
-use crate::raft::{RaftSettings, codec, lives};
+use crate::raft::{RaftSettings, codec, generation};
 use openraft::raft::VoteRequest;
 use openraft::vote::RaftVote;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::RaftRequest;
 use understudy_proto::v1::raft_request::Kind;
 
-/// A manager that was set back is found out while one leader stays, also on a busy machine.
+/// A rollback is detected only under a stable leader, so the timeouts allow for a busy machine.
 fn steady() -> RaftSettings {
     RaftSettings {
         election_timeout_min: Duration::from_millis(500),
@@ -27,13 +27,13 @@ fn steady() -> RaftSettings {
 }
 
 fn admission(cluster: &Cluster, id: u64) -> &Admission {
-    cluster.group(id).identity().admission()
+    cluster.group(id).admission()
 }
 
-/// The leader and the two others, when all know all folders.
+/// Waits until all managers know all directory ids, and returns the leader and the two followers.
 async fn roles(cluster: &Cluster) -> [u64; 3] {
-    let folder = |id| admission(cluster, id).folder();
-    let bound = |of| (1..=3).all(|at| admission(cluster, at).folder_of(of) == folder(of));
+    let folder = |id| admission(cluster, id).dir_id();
+    let bound = |of| (1..=3).all(|at| admission(cluster, at).bound_dir_id(of) == folder(of));
     until("all know all folders", || (1..=3).all(bound)).await;
     let leader = cluster.leader().await;
     [leader, leader % 3 + 1, (leader + 1) % 3 + 1]
@@ -46,7 +46,7 @@ async fn stop_and_keep(cluster: &mut Cluster, id: u64) -> Arc<TempDir> {
     kept
 }
 
-/// Leaves `kept` as it is.
+/// Restarts the manager from a copy of `kept`.
 async fn set_back(cluster: &mut Cluster, id: u64, kept: &Arc<TempDir>) {
     cluster.kill(id).await;
     cluster.folders.insert(id, kept.clone());
@@ -54,25 +54,25 @@ async fn set_back(cluster: &mut Cluster, id: u64, kept: &Arc<TempDir>) {
     cluster.restart(id).await;
 }
 
-async fn until_taken_in(cluster: &Cluster, id: u64, life: u64) {
-    let its = admission(cluster, id);
-    let votes = || lives::life(&its.folder()) == life && !its.sits_out();
-    until("it is taken in", votes).await;
+async fn until_readmitted(cluster: &Cluster, id: u64, generation: u64) {
+    let state = admission(cluster, id);
+    let votes = || generation::generation(&state.dir_id()) == generation && !state.is_rolled_back();
+    until("it is readmitted", votes).await;
     assert_eq!(exclusion(cluster, id), None);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_that_was_set_back_is_taken_in_again_each_time() {
+async fn a_follower_that_was_rolled_back_is_readmitted_each_time() {
     let mut cluster = Cluster::start_with(3, steady()).await;
     let [leader, follower, _] = roles(&cluster).await;
     let kept = stop_and_keep(&mut cluster, follower).await;
-    for life in 1..=2 {
-        cluster.put(leader, life).await;
-        assert!(cluster.has(follower, life).await);
-        cluster.put(leader, 10 + life).await;
-        assert!(cluster.has(follower, 10 + life).await);
+    for generation in 1..=2 {
+        cluster.put(leader, generation).await;
+        assert!(cluster.has(follower, generation).await);
+        cluster.put(leader, 10 + generation).await;
+        assert!(cluster.has(follower, 10 + generation).await);
         set_back(&mut cluster, follower, &kept).await;
-        until_taken_in(&cluster, follower, life).await;
+        until_readmitted(&cluster, follower, generation).await;
     }
     // No leader is elected without its vote.
     cluster.kill(leader).await;
@@ -80,9 +80,9 @@ async fn a_follower_that_was_set_back_is_taken_in_again_each_time() {
     assert!(cluster.has(follower, 12).await);
 }
 
-/// It made a majority with the leader alone, and would make one that forgot with the manager that was away.
+/// The follower alone formed a majority with the leader. With the manager that was down it would form one that has lost the entry.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_was_set_back_counts_in_no_majority_before_the_others_took_it_in() {
+async fn a_manager_that_was_rolled_back_counts_in_no_majority_before_its_readmission() {
     let mut cluster = Cluster::start_with(3, steady()).await;
     let [leader, follower, away] = roles(&cluster).await;
     let kept = stop_and_keep(&mut cluster, follower).await;
@@ -90,11 +90,14 @@ async fn who_was_set_back_counts_in_no_majority_before_the_others_took_it_in() {
     cluster.kill(away).await;
     cluster.put(leader, 1).await;
     set_back(&mut cluster, follower, &kept).await;
-    until("it is told", || admission(&cluster, follower).sits_out()).await;
-    let patience = 4 * steady().election_timeout_max;
-    assert!(cluster.group(leader).read(patience).await.is_err());
+    until("it is told", || {
+        admission(&cluster, follower).is_rolled_back()
+    })
+    .await;
+    let timeout = 4 * steady().election_timeout_max;
+    assert!(cluster.group(leader).read(timeout).await.is_err());
 
-    // Not even where the call was admitted just before it was told.
+    // The follower also refuses a vote that was admitted just before it learned of the rollback.
     let vote = Vote::from_leader_id(
         LeaderId {
             term: 99,
@@ -102,10 +105,10 @@ async fn who_was_set_back_counts_in_no_majority_before_the_others_took_it_in() {
         },
         false,
     );
-    let asked = VoteRequest::<TypeConfig>::new(vote, None);
+    let request = VoteRequest::<TypeConfig>::new(vote, None);
     let call = RaftRequest {
         kind: Kind::Vote.into(),
-        payload: codec::encode_bytes(&asked).unwrap(),
+        payload: codec::encode_bytes(&request).unwrap(),
         ..RaftRequest::default()
     };
     let refusal = dispatch(cluster.group(follower), call).await.unwrap_err();
@@ -118,23 +121,23 @@ async fn who_was_set_back_counts_in_no_majority_before_the_others_took_it_in() {
     cluster.kill(follower).await;
     cluster.restart(follower).await;
     cluster.restart(away).await;
-    assert!(cluster.group(away).read(patience).await.is_err());
+    assert!(cluster.group(away).read(timeout).await.is_err());
     assert!(
         cluster
             .group(follower)
             .waiting()
             .borrow()
-            .contains("take it in again")
+            .contains("readmit it")
     );
 
     cluster.restart(leader).await;
-    until_taken_in(&cluster, follower, 1).await;
+    until_readmitted(&cluster, follower, 1).await;
     cluster.kill(leader).await;
     assert!(cluster.has(follower, 1).await && cluster.has(away, 1).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manager_whose_log_is_gone_waits_for_a_majority_of_others_and_is_taken_in() {
+async fn a_manager_whose_log_is_gone_waits_for_a_majority_of_others_and_is_readmitted() {
     let raft = RaftSettings {
         snapshot_every: 10,
         log_kept: 0,
@@ -165,38 +168,41 @@ async fn a_manager_whose_log_is_gone_waits_for_a_majority_of_others_and_is_taken
     std::fs::remove_dir_all(folder.join("raft")).unwrap();
     cluster.restart(follower).await;
     cluster.restart(away).await;
-    let patience = 4 * steady().election_timeout_max;
-    assert!(cluster.group(away).read(patience).await.is_err());
+    let timeout = 4 * steady().election_timeout_max;
+    assert!(cluster.group(away).read(timeout).await.is_err());
 
     cluster.restart(leader).await;
-    until_taken_in(&cluster, follower, 1).await;
+    until_readmitted(&cluster, follower, 1).await;
     cluster.kill(leader).await;
     assert!(cluster.has(follower, 24).await);
 }
 
-/// It may have elected itself, and written entries that no other log has.
+/// The manager may have elected itself, and written entries that no other log has.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_went_back_to_when_it_was_alone_is_not_taken_in() {
+async fn a_manager_rolled_back_to_when_it_was_alone_is_not_readmitted() {
     let mut cluster = Cluster::start_with(1, steady()).await;
-    let its = admission(&cluster, 1);
-    until("its folder is known", || its.folder_of(1) == its.folder()).await;
-    let ended = lives::ended(&its.folder());
+    let state = admission(&cluster, 1);
+    until("its folder is known", || {
+        state.bound_dir_id(1) == state.dir_id()
+    })
+    .await;
+    let ended = generation::ended(&state.dir_id());
     let kept = stop_and_keep(&mut cluster, 1).await;
     for id in [2, 3] {
         let listener = cluster.prepare(id).await;
         cluster.run(id, listener).await;
-        let added = cluster.group(1).add_manager(id, cluster.node(id), LIMIT);
+        let added = cluster.group(1).add_manager(id, cluster.node(id), TIMEOUT);
         added.await.unwrap();
     }
     set_back(&mut cluster, 1, &kept).await;
-    assert!(admission(&cluster, 1).notice_loss(&ended).is_err());
+    assert!(admission(&cluster, 1).detect_rollback(&ended).is_err());
     assert!(exclusion(&cluster, 1).is_some());
-    assert!(!admission(&cluster, 1).sits_out());
+    assert!(!admission(&cluster, 1).is_rolled_back());
 }
 
-/// The one that is left has the binding, and with it all that was forgotten.
+/// The remaining manager has the binding, and with it every entry that the follower lost.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_group_goes_on_when_the_leader_ends_between_binding_and_catching_up() {
+async fn the_group_continues_when_the_leader_ends_between_binding_and_catching_up() {
     let mut cluster = Cluster::start_with(3, steady()).await;
     let [leader, follower, other] = roles(&cluster).await;
     let kept = stop_and_keep(&mut cluster, follower).await;
@@ -204,23 +210,23 @@ async fn the_group_goes_on_when_the_leader_ends_between_binding_and_catching_up(
     cluster.kill(other).await;
     cluster.put(leader, 1).await;
     set_back(&mut cluster, follower, &kept).await;
-    let known = cluster.group(leader).links().acknowledged();
-    until("it has asked", || !known.asking().is_empty()).await;
-    let folder = admission(&cluster, follower).folder();
+    let known = cluster.group(leader).links.acknowledged();
+    until("it has asked", || !known.readmissions().is_empty()).await;
+    let folder = admission(&cluster, follower).dir_id();
     cluster.kill(follower).await;
     cluster.restart(other).await;
-    let bound = || admission(&cluster, other).folder_of(follower) == folder;
+    let bound = || admission(&cluster, other).bound_dir_id(follower) == folder;
     until("it is bound", bound).await;
 
     cluster.kill(leader).await;
     cluster.restart(follower).await;
-    until_taken_in(&cluster, follower, 1).await;
+    until_readmitted(&cluster, follower, 1).await;
     assert!(cluster.has(follower, 1).await);
 }
 
-/// Its folder is unbound first, and the change of the managers needs its answers after that.
+/// The manager's directory is unbound first, and the membership change still needs its responses afterwards.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_was_taken_in_again_counts_while_it_is_removed() {
+async fn a_manager_that_was_readmitted_counts_while_it_is_removed() {
     let mut cluster = Cluster::start_with(3, steady()).await;
     let [leader, follower, other] = roles(&cluster).await;
     let kept = stop_and_keep(&mut cluster, follower).await;
@@ -229,9 +235,9 @@ async fn who_was_taken_in_again_counts_while_it_is_removed() {
         assert!(cluster.has(follower, sequence).await);
     }
     set_back(&mut cluster, follower, &kept).await;
-    until_taken_in(&cluster, follower, 1).await;
+    until_readmitted(&cluster, follower, 1).await;
     for id in [other, follower] {
-        let removed = cluster.group(leader).remove_manager(id, LIMIT);
+        let removed = cluster.group(leader).remove_manager(id, TIMEOUT);
         removed.await.unwrap();
     }
     cluster.put(leader, 3).await;

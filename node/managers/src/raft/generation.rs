@@ -1,0 +1,54 @@
+//! The ids of one data directory. The directory gets a new id, of the next *generation*, each time it was rolled back (`set_back`).
+//!
+//! The first id is drawn when the directory is created. A later id is `FIRST/GENERATION/RANDOM`. The generation shows whether the caller or
+//! the directory is behind. The random part distinguishes two ids of one generation, which occur if a directory is rolled back twice to the
+//! same state.
+
+use understudy_proto::StoreId;
+
+/// Returns the id with which the directory was created.
+fn first(id: &str) -> &str {
+    id.split_once('/').map_or(id, |(first, _)| first)
+}
+
+/// Returns 0 for a first id and for an empty one.
+pub(super) fn generation(id: &str) -> u64 {
+    let number = id.split('/').nth(1);
+    number.and_then(|number| number.parse().ok()).unwrap_or(0)
+}
+
+pub(super) fn is_same_dir(one: &str, other: &str) -> bool {
+    first(one) == first(other)
+}
+
+/// Returns whether `later` is a later generation of the same directory.
+pub(super) fn follows(later: &str, earlier: &str) -> bool {
+    is_same_dir(later, earlier) && generation(later) > generation(earlier)
+}
+
+/// Draws a new id of the next generation.
+pub(super) fn next_id(id: &str) -> String {
+    let (next, drawn) = (generation(id).saturating_add(1), StoreId(rand::random()));
+    format!("{}/{next}/{drawn}", first(id))
+}
+
+/// Returns an id of the same generation that no directory has. A manager that is addressed by it learns that it was rolled back.
+pub(super) fn ended(id: &str) -> String {
+    format!("{}/{}/set-back", first(id), generation(id))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_id_follows_all_that_the_directory_was_called_by() {
+        let second = next_id(&ended("made"));
+        let twin = next_id("made");
+        assert_ne!(second, twin);
+        assert!(follows(&second, "made") && follows(&second, &ended("made")));
+        assert!(!follows(&second, &twin) && !follows(&second, &ended(&second)));
+        assert!(follows(&next_id(&twin), &second));
+        assert!(!follows(&second, "another") && !follows(&second, ""));
+    }
+}
