@@ -186,7 +186,7 @@ fn log_node(old: Option<&NodeRow>, new: &NodeRow) {
         NodeState::Joining => {}
         NodeState::Up => log!("membership: node is up"),
         NodeState::Suspect => log!("membership: node is suspect: its heartbeats are late"),
-        NodeState::Down => log!("membership: node is down: no heartbeat for a whole lease"),
+        NodeState::Down => log!("membership: node is down: its heartbeats have stopped"),
         NodeState::Draining => log!("membership: node is draining"),
         NodeState::Removed => log!("membership: node removed"),
     }

@@ -398,7 +398,7 @@ mod tests {
     fn the_log_explains_a_failover_and_summarises_a_large_one() {
         let log = log_of_a_killed_node(1);
         assert_eq!(log.len(), 3, "{log:#?}");
-        let down = r#"membership: node is down: no heartbeat for a whole lease node=1 name="n1""#;
+        let down = r#"membership: node is down: its heartbeats have stopped node=1 name="n1""#;
         assert!(log[0].starts_with(down), "{log:#?}");
         let shard = r#"namespace="main" index=0 shard=1 old_primary=1"#;
         let why = r#"epoch=2 reason="node-down""#;

@@ -52,7 +52,7 @@ impl Inner {
     fn generation(&self, manager: u64, bound: &str) -> u64 {
         match self.upto.get(&manager) {
             Some((last, _)) if bound.is_empty() => last.generation,
-            _ => generation::generation(bound),
+            _ => generation::number(bound),
         }
     }
 

@@ -103,8 +103,9 @@ async fn found(prober: &Prober, initial: &BTreeMap<u64, ManagerNode>) {
         tracing::error!(%error, "raft: cannot found the group");
     }
 }
+
 /// Initialises Raft. Every initial manager does so with the same list, which is safe. An existing log is left unchanged.
-pub(super) async fn found_group(member: &Member) -> Result<(), String> {
+async fn found_group(member: &Member) -> Result<(), String> {
     let admission = member.admission();
     admission.set_waiting("");
     let founder = admission.join(Participation::Founder);
@@ -145,7 +146,7 @@ fn is_excluded(member: &Member, greeting: &GreetResponse) -> bool {
     let admission = member.admission();
     match greeting.caller() {
         // An earlier version mistakes each new generation of a directory for another directory.
-        Standing::OtherFolder if generation::generation(&admission.dir_id()) > 0 => false,
+        Standing::OtherFolder if generation::number(&admission.dir_id()) > 0 => false,
         Standing::OtherFolder => {
             admission.replaced();
             true

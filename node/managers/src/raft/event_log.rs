@@ -1,18 +1,26 @@
 //! Logs changes of the Raft leader and of the group's membership, at every manager.
 
+use super::leader_call::read;
 use super::member::Member;
 use super::types::Membership;
 use openraft::async_runtime::WatchReceiver;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::Instant;
+
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs until Raft stops. The task starts after the log has been replayed, so that it logs no past changes.
 pub(super) async fn log_group_changes(member: Arc<Member>) {
+    // A follower may still be applying what it missed while it was down. The read waits for that, and may fail without harm.
+    if !member.leader().here {
+        let _ = read(&member, CATCH_UP_TIMEOUT).await;
+    }
     let mut metrics = member.raft.server_metrics();
     let mut before = metrics.borrow_and_update().clone();
-    // The state that was read last had this leader, or none since `lost_at`.
+    // `lost_at` is the time since which no leader is known.
     let (mut last_leader, mut lost_at) = (before.current_leader, None);
-    let voters: Vec<u64> = before.membership_config.voter_ids().collect();
+    let voters: Vec<u64> = before.committed_membership_config.voter_ids().collect();
     let term = before.vote.leader_id().term;
     tracing::info!(
         leader = last_leader,
@@ -37,7 +45,10 @@ pub(super) async fn log_group_changes(member: Arc<Member>) {
             }
             _ => {}
         }
-        for (manager, address, change) in diff(&before.membership_config, &now.membership_config) {
+        for (manager, address, change) in diff(
+            &before.committed_membership_config,
+            &now.committed_membership_config,
+        ) {
             tracing::info!(manager, address, term, "membership: manager {change}");
         }
         before = now;

@@ -12,9 +12,9 @@ fn first(id: &str) -> &str {
 }
 
 /// Returns 0 for a first id and for an empty one.
-pub(super) fn generation(id: &str) -> u64 {
-    let number = id.split('/').nth(1);
-    number.and_then(|number| number.parse().ok()).unwrap_or(0)
+pub(super) fn number(id: &str) -> u64 {
+    let part = id.split('/').nth(1);
+    part.and_then(|part| part.parse().ok()).unwrap_or(0)
 }
 
 pub(super) fn is_same_dir(one: &str, other: &str) -> bool {
@@ -23,18 +23,18 @@ pub(super) fn is_same_dir(one: &str, other: &str) -> bool {
 
 /// Returns whether `later` is a later generation of the same directory.
 pub(super) fn follows(later: &str, earlier: &str) -> bool {
-    is_same_dir(later, earlier) && generation(later) > generation(earlier)
+    is_same_dir(later, earlier) && number(later) > number(earlier)
 }
 
 /// Draws a new id of the next generation.
 pub(super) fn next_id(id: &str) -> String {
-    let (next, drawn) = (generation(id).saturating_add(1), StoreId(rand::random()));
+    let (next, drawn) = (number(id).saturating_add(1), StoreId(rand::random()));
     format!("{}/{next}/{drawn}", first(id))
 }
 
 /// Returns an id of the same generation that no directory has. A manager that is addressed by it learns that it was rolled back.
 pub(super) fn ended(id: &str) -> String {
-    format!("{}/{}/set-back", first(id), generation(id))
+    format!("{}/{}/set-back", first(id), number(id))
 }
 
 #[cfg(test)]

@@ -6,17 +6,14 @@
 use super::admission::Exclusion;
 use super::bootstrap::{bootstrap, check_still_member, check_then_run_elections, found_alone};
 use super::compaction::limit_log_bytes;
-use super::data_dir;
-use super::data_dir::Opened;
+use super::data_dir::{self, Opened};
 use super::describe::describe;
 use super::event_log::log_group_changes;
 use super::heartbeat::send_heartbeats;
 use super::identity::Identity;
-use super::inbox;
-use super::inbox::Event;
-use super::leader_call;
+use super::inbox::{self, Event};
 use super::leader_call::{
-    Leader, LeaderRequest, LeaderResponse, ManagerChange, at_leader, forward,
+    self, Leader, LeaderRequest, LeaderResponse, ManagerChange, at_leader, forward,
 };
 use super::leadership::{Answered, Leadership};
 use super::manager_list::list_newer_than;
@@ -137,7 +134,7 @@ impl Group {
         );
         if lost.map_err(unusable)? {
             tracing::warn!(
-                "the managers' log is gone from this data folder: is a disk not mounted?"
+                "raft: the managers' log is gone from this data folder: is a disk not mounted?"
             );
             Identity::begin_without_log(&opened.log, config.id).map_err(unusable)?;
         }
@@ -388,7 +385,7 @@ impl Group {
         .await
     }
 
-    /// Adds a manager that was started with an empty folder and no `initial_managers`.
+    /// Adds a manager that was started with an empty data directory and no `initial_managers`.
     pub async fn add_manager(
         &self,
         id: u64,

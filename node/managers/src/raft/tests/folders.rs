@@ -36,7 +36,7 @@ async fn an_emptied_manager_makes_no_majority_that_forgot() {
     cluster.restart(emptied).await;
     cluster.restart(away).await;
     let part = |cluster: &Cluster| cluster.group(emptied).admission().part();
-    // It learns that from the manager that was down, which may know its old directory id.
+    // The wiped manager learns that from the one that was down, which may know its old directory id.
     let knows = || part(&cluster) == Participation::Late || exclusion(&cluster, emptied).is_some();
     until("it learns that the group exists", knows).await;
     let alone = cluster.group(away).read(std::time::Duration::from_secs(1));

@@ -56,7 +56,7 @@ async fn set_back(cluster: &mut Cluster, id: u64, kept: &Arc<TempDir>) {
 
 async fn until_readmitted(cluster: &Cluster, id: u64, generation: u64) {
     let state = admission(cluster, id);
-    let votes = || generation::generation(&state.dir_id()) == generation && !state.is_rolled_back();
+    let votes = || generation::number(&state.dir_id()) == generation && !state.is_rolled_back();
     until("it is readmitted", votes).await;
     assert_eq!(exclusion(cluster, id), None);
 }
